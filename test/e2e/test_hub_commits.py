@@ -122,7 +122,9 @@ def test_a_cache_of_an_older_client_serves_a_model_and_its_adapter_without_the_h
     flags = "--enable-lora", "--lora-paths", "own=publisher/adapter"
     cases = [request(tokens(50, 1), 40, lora_path="own")]
     with VersionedHub(tmp_path / "home") as hub:
-        hub.push(NAME, models / "llama-f32")
+        # After a 401 for the index, SGLang's own start fails unless the cache has one.
+        index = {"weight_map": {"lm_head.weight": "model.safetensors"}}
+        hub.push(NAME, models / "llama-f32", {"model.safetensors.index.json": json.dumps(index).encode()})
         hub.push("publisher/adapter", models / "lora")
         with serve(hub, tmp_path / "log", *flags) as server:
             expected = run_all(server, cases)

@@ -26,10 +26,11 @@ from sglang_kevlar.cluster.sessions import found_addresses
 from sglang_kevlar.cluster.source import GroupSessions
 from sglang_kevlar.config.configuration import Flags
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, LaunchPlan, Paths
-from sglang_kevlar.core.group_messages import KillGroupMessage
+from sglang_kevlar.core.group_messages import WEIGHTS_NAME, KillGroupMessage
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.membership import GroupChanged, GroupLost, GroupReady, GroupSuspect
 from sglang_kevlar.core.queue_report import RankReport
+from sglang_kevlar.core.weights_name import PRELOADED
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
 from sglang_kevlar.worker.messages import QueueReportOutput, StartedReqOutput
 
@@ -58,6 +59,7 @@ class FakeLocalGroup:
         self.received: list[Any] = []
         self.killed: list[tuple[int, str, bool]] = []
         self.kv_source = "h:1"
+        self.more_info: dict[str, str] = {}
         self.phase, self.epoch, self.kind = "starting", 0, None
 
     def start(self) -> None: ...
@@ -71,7 +73,7 @@ class FakeLocalGroup:
         return self.epoch if self.phase == "ready" else None
 
     def state(self) -> GroupState:
-        init_info: Any = {"max_total_num_tokens": 9} if self.phase == "ready" else None
+        init_info: Any = {"max_total_num_tokens": 9, **self.more_info} if self.phase == "ready" else None
         cause = "rank0 exited" if self.phase == "down" else ""
         return GroupState(epoch=self.epoch, phase=self.phase, init_info=init_info, kind=self.kind, cause=cause)
 
@@ -342,6 +344,22 @@ def test_weight_update_marks_the_group_down_for_other_frontends_until_it_restart
         assert (epoch, planned) == (1, True) and "is gone" in cause
         w.group.become("ready", 2)
         await w.until(lambda: len(w.second.of(GroupReady)) == 2, "it serves the second again")
+
+    play(script)
+
+
+def test_only_the_primary_sees_a_group_with_preloaded_weights(play) -> None:
+    async def script(w: World) -> None:
+        w.group.more_info = {WEIGHTS_NAME: PRELOADED}
+        w.group.become("ready", 2)
+        await w.until(lambda: len(w.first.of(GroupReady)) == 2 and bool(w.second.of(GroupLost)), "the next epoch")
+        w.group.more_info = {}
+        w.group.become("ready", 3)
+        await w.until(lambda: len(w.first.of(GroupReady)) == 3, "the third epoch")
+        await w.until(lambda: len(w.second.of(GroupReady)) > 1, "it serves the second again")
+        w.second.channel.send(GetInternalStateReq())
+        await w.received(1)
+        assert len(w.second.of(GroupReady)) == 2
 
     play(script)
 

@@ -47,6 +47,7 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
 
 from kevlar_testing.event_loops import run_virtual  # noqa: E402
 from sglang_kevlar.core.group_source import Place  # noqa: E402
+from sglang_kevlar.core.weights_name import PRELOADED  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
 from sglang_kevlar.weights import control_guards  # noqa: E402
 from sglang_kevlar.weights.adapter_replay import FROM_TENSORS, MISSING  # noqa: E402
@@ -297,6 +298,24 @@ def test_promoted_standby_with_current_weights_is_not_sent_them_again() -> None:
             w.answer(0, UpdateWeightVersionReqOutput())
             await steps()
         assert await preparing is None and w.channels[0].lifecycle.has_all_updates
+
+    play(script)
+
+
+def test_group_with_preloaded_weights_serves_only_after_an_update_from_disk() -> None:
+    async def script(w: World) -> None:
+        def prepare(group: int) -> Any:
+            w.channel(group, up_to_date=False).lifecycle.weights = PRELOADED
+            return w.control.prepare(w.channels[group])
+
+        assert "those of the command line" in str(await prepare(0))
+        update = rolling(w, needed=True)
+        assert "those of the command line" in str(await prepare(1))
+        w.control.rolling.needed = False
+        preparing = await begin(prepare(2))
+        assert w.sent == [(2, update)]
+        w.answer(2, done())
+        assert await preparing is None and w.channels[2].lifecycle.weights == w.changes.content
 
     play(script)
 

@@ -31,6 +31,7 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     UpdateWeightVersionReqInput,
 )
 
+from sglang_kevlar.config.plan import Paths  # noqa: E402
 from sglang_kevlar.weights import update_log  # noqa: E402
 from sglang_kevlar.weights.update_log import AddedCorpora, UpdateLog, changes_weights  # noqa: E402
 
@@ -67,6 +68,17 @@ def after(*requests: Any) -> UpdateLog:
 def has_all_updates(changes: UpdateLog, channel: Any) -> None:
     channel.lifecycle.has_all_updates = True
     changes.save_groups()
+
+
+def test_a_marker_tells_the_launcher_whether_anything_has_changed(tmp_path):
+    paths = Paths(str(tmp_path))
+    changes, marker = UpdateLog(START, paths.changes), Path(paths.has_changes)
+    changes.record(update := disk("/w"))
+    assert marker.exists()
+    changes.retract(update)
+    assert not marker.exists()
+    changes.corpora.record(AddExternalCorpusReqInput(corpus_id="c"))
+    assert marker.exists()
 
 
 def test_empty_log_replays_nothing():
