@@ -116,14 +116,15 @@ def _copy(path: str) -> None:
 def entries_of(folder: Path) -> Iterator[Path]:
     """The relative paths of what a folder holds, with the contents of its small subfolders in their place.
 
-    A subfolder with weights is another checkpoint, or a part of this one's weights.
+    A subfolder with weights counts as another checkpoint, unless it is a module of Sentence Transformers (``2_Dense``).
     """
     for entry in sorted(folder.iterdir()):
         names = []
         if not entry.name.startswith("."):
             with contextlib.suppress(OSError):  # a file, or unreadable
                 names = sorted(os.listdir(entry))
-        if 0 < len(names) <= MAX_COPIED_FILES and not any(map(_WEIGHTS.search, names)):
+        is_checkpoint = any(map(_WEIGHTS.search, names)) and not re.fullmatch(r"\d+_[A-Za-z]+", entry.name)
+        if 0 < len(names) <= MAX_COPIED_FILES and not is_checkpoint:
             yield from (Path(entry.name, name) for name in names)
         else:
             yield Path(entry.name)

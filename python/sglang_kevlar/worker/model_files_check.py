@@ -27,8 +27,10 @@ logger = logging.getLogger(__name__)
 #: Settings that say where a file came from, or that trainers change for themselves. A load converts the weights' dtype.
 _IGNORED_SETTINGS = frozenset(
     {"_name_or_path", "_commit_hash", "_from_model_config", "transformers_version", "processor_class", "producer"}
-    | {"use_cache", "gradient_checkpointing", "pad_token_id", "dtype", "torch_dtype", "unsloth_version"}
+    | {"use_cache", "gradient_checkpointing", "bos_token_id", "pad_token_id", "dtype", "torch_dtype", "unsloth_version"}
 )
+#: Trainers also move stop tokens between the files, so `_stop_tokens` compares those of all files together.
+_NOT_COMPARED_BY_FILE = _IGNORED_SETTINGS | {"eos_token_id"}
 
 
 class Flags(NamedTuple):
@@ -103,6 +105,7 @@ def _parts(flags: Flags) -> list[_Part]:
     parts += [
         _Part("configuration", model, r"(config|params)\.json", _configuration),
         _Part("generation configuration", model, r"generation_config\.json", _generation_configuration),
+        _Part("set of stop tokens", model, r"(generation_)?config\.json", _stop_tokens),
         _Part("quantization", model, r"\w*quant\w*\.json"),
     ]
     if tokenizer is not None:
@@ -118,16 +121,33 @@ def _parts(flags: Flags) -> list[_Part]:
     return [part for part in parts if model_files.has_copy(part.path)]
 
 
+def _load_config(folder: str, flags: Flags) -> Any:
+    return adapter.files_api.get_config(folder, trust_remote_code=flags.trust_remote_code)
+
+
+def _load_generation_settings(folder: str, flags: Flags) -> dict[str, Any]:
+    generation = adapter.files_api.get_generation_config(folder, trust_remote_code=flags.trust_remote_code)
+    return {} if generation is None else generation.to_diff_dict()
+
+
 def _configuration(folder: str, flags: Flags) -> object:
-    return _settings(adapter.files_api.get_config(folder, trust_remote_code=flags.trust_remote_code).to_dict())
+    return _settings(_load_config(folder, flags).to_dict(), _NOT_COMPARED_BY_FILE)
 
 
 def _generation_configuration(folder: str, flags: Flags) -> object:
-    """Token ids are in effect from either file, and ``save_pretrained`` repeats those of the configuration here."""
-    generation = adapter.files_api.get_generation_config(folder, trust_remote_code=flags.trust_remote_code)
-    model = adapter.files_api.get_config(folder, trust_remote_code=flags.trust_remote_code).get_text_config()
-    own, of_model = _settings({} if generation is None else generation.to_diff_dict()), _settings(model.to_dict())
+    """Without the settings that ``save_pretrained`` repeats from the configuration."""
+    own = _settings(_load_generation_settings(folder, flags), _NOT_COMPARED_BY_FILE)
+    of_model = _settings(_load_config(folder, flags).get_text_config().to_dict())
     return {name: value for name, value in own.items() if value != of_model.get(name)}
+
+
+def _stop_tokens(folder: str, flags: Flags) -> object:
+    config = _load_config(folder, flags)
+    sources = config.to_dict(), config.get_text_config().to_dict(), _load_generation_settings(folder, flags)
+    given = [source.get("eos_token_id") for source in sources]
+    if flags.tokenizer_path is not None:
+        given.append(_load_tokenizer(flags.tokenizer_path, flags).eos_token_id)
+    return {token for each in given for token in (each if isinstance(each, list) else [each])} - {None}
 
 
 def _load_tokenizer(path: str, flags: Flags) -> Any:
@@ -190,14 +210,13 @@ def _plain_text(text: str) -> str:
     return text.removeprefix("\ufeff").replace("\r\n", "\n").rstrip("\n")
 
 
-def _settings(value: Any) -> Any:
-    """Settings without the ignored and the unset ones. A list of one value, such as one stop token, is that value."""
+def _settings(value: Any, ignored: frozenset[str] = _IGNORED_SETTINGS) -> Any:
+    """Settings without the ignored and the unset ones, at every depth."""
     if isinstance(value, dict):
-        named = {name: each for name, each in value.items() if name not in _IGNORED_SETTINGS and each is not None}
-        return {name: _settings(each) for name, each in named.items()}
+        named = {name: each for name, each in value.items() if name not in ignored and each is not None}
+        return {name: _settings(each, ignored) for name, each in named.items()}
     if isinstance(value, list | tuple):
-        values = [_settings(each) for each in value]
-        return values[0] if len(values) == 1 else values
+        return [_settings(each, ignored) for each in value]
     return value
 
 

@@ -132,8 +132,11 @@ def test_a_trainers_other_files_are_linked(model: Path) -> None:
     (model / "loop").symlink_to(model / "loop")
     (model / "additional_chat_templates").mkdir()
     (model / "additional_chat_templates/tools.jinja").write_text("tools")
+    (model / "2_Dense").mkdir()
+    for name in ("config.json", "model.safetensors"):
+        (model / "2_Dense" / name).touch()
     keep(model)
-    assert copied(model) == {*expected, "additional_chat_templates/tools.jinja"}
+    assert copied(model) == {*expected, "additional_chat_templates/tools.jinja", "2_Dense/config.json"}
     assert Path(model_files.copy_of(str(model)), "train.json").is_file()
 
 
@@ -204,6 +207,11 @@ def move_the_template(model: Path) -> None:
     (model / "chat_template.jinja").unlink()
 
 
+def align_special_tokens(model: Path) -> None:
+    edit_json(model / "config.json", bos_token_id=None, eos_token_id=2)
+    edit_json(model / "generation_config.json", bos_token_id=None, eos_token_id=[0, 2])
+
+
 def leave_only_weights(model: Path) -> None:
     for file in model.glob("*.j*"):
         file.unlink()
@@ -214,7 +222,9 @@ def add_notes(model: Path) -> None:
         (model / name).write_text("new")
 
 
-@pytest.mark.parametrize("edit", [save_again, save_in_an_editor, move_the_template, leave_only_weights, add_notes])
+@pytest.mark.parametrize(
+    "edit", [save_again, save_in_an_editor, move_the_template, align_special_tokens, leave_only_weights, add_notes]
+)
 def test_replaced_weights_may_come_with_the_same_files_in_another_form(model: Path, edit) -> None:
     keep(model)
     fine_tune(model)
@@ -237,7 +247,8 @@ def test_other_architectures_may_be_saved_again(models: Path, tmp_path: Path, na
         ("tokenizer", lambda model: (model / "tokenizer.json").write_text("{")),
         ("chat template", lambda model: (model / "chat_template.jinja").write_text("other")),
         ("configuration", lambda model: edit_json(model / "config.json", rms_norm_eps=0.1)),
-        ("generation configuration", lambda model: edit_json(model / "generation_config.json", eos_token_id=7)),
+        ("generation configuration", lambda model: edit_json(model / "generation_config.json", repetition_penalty=2.0)),
+        ("set of stop tokens", lambda model: edit_json(model / "generation_config.json", eos_token_id=7)),
         ("quantization", lambda model: (model / "hf_quant_config.json").write_text("{}")),
         ("remote code", lambda model: (model / "modeling_own.py").write_text("raise SystemExit")),
     ],
