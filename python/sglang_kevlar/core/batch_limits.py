@@ -100,49 +100,59 @@ class BatchLimits:
         rules = lifecycle.batch_rules
         return 0 if rules is None else rules.smallest_prefill(self._ran_well(lifecycle).prefill_tokens)
 
+    def awaits_smaller_chunks(self, incident: Incident) -> bool:
+        """Whether this crash has led to a limit under which its prefill would have been split further."""
+        batch = incident.facts.batch
+        if batch is None or not self.may_explain(incident):
+            return False
+        return 0 < self.by_group[incident.group].size.prefill_tokens < batch.running.prefill_tokens
+
     def _ran_well(self, lifecycle: GroupLifecycle) -> BatchSize:
         return self._histories[lifecycle.hardware].ran_well
 
     def on_crash(self, lifecycle: GroupLifecycle, batch: BatchRecord, loop: Sequence[Incident]) -> None:
         """A rank has crashed, and nothing explains that. ``loop``: the same crashes of its loop; this one is last."""
         incident, rules = loop[-1], lifecycle.batch_rules
-        limit = self.by_group.get(lifecycle.group)
-        # Such a batch was formed before the limit arrived, or is one prompt that cannot be split.
-        has_escaped_limit = limit is not None and bool(batch.running.above(limit.size).where(limit.size))
-        if rules is None or has_escaped_limit:
+        if rules is None:
             return
         history = self._histories[lifecycle.hardware]
+        limit = self.by_group.get(lifecycle.group)
+        failed = batch.running
+        if limit is not None and (escaped := failed.above(limit.size).where(limit.size)):
+            # The batch was formed before the limit arrived, or is a prompt that cannot be split. Its other size is
+            # suspect only if that has never run well.
+            failed = failed.above(escaped).above(history.ran_well)
+            if not failed:
+                return
         has_no_temporary_limit = limit is None or limit.is_permanent
-        if has_no_temporary_limit and (returning := self._returning(history, rules, incident, batch)):
+        if has_no_temporary_limit and (returning := self._returning(history, rules, incident, failed)):
             size = returning if limit is None else returning.strictest(limit.size)
             self._set(BatchLimit(size, lifecycle.hardware, self._served_s(), [incident], is_permanent=True), limit)
             history.lifted = None
-        elif (evidence := self._evidence(history, batch, loop)) is not None:
-            self._follow_evidence(lifecycle, rules, evidence, len(loop))
-        if batch.running.above(history.ran_well):
-            history.crashes.append(_Crash(incident, batch.running, self._served_s()))
+        elif (evidence := self._evidence(history, failed, loop)) is not None:
+            self._follow_evidence(lifecycle, rules, evidence, loop)
+        if failed.above(history.ran_well):
+            history.crashes.append(_Crash(incident, failed, self._served_s()))
         if batch.is_too_large and self.may_explain(incident):
             incident.verdict = Verdict.LOAD
 
-    def _returning(self, history: _History, rules: BatchRules, incident: Incident, batch: BatchRecord) -> BatchSize:
+    def _returning(self, history: _History, rules: BatchRules, incident: Incident, failed: BatchSize) -> BatchSize:
         """The size with which the lifted limit returns after this crash; empty if it does not."""
         lifted, since = history.lifted, history.ran_well_since
         if lifted is None or self._served_s() - lifted.changed_at > RETURNS_WITHIN_S:
             return BatchSize()
         if all(each.facts.signature != incident.facts.signature for each in lifted.incidents):
             return BatchSize()
-        if batch.is_too_large:
-            # Whether a full batch fits depends on its contexts, so others of this very size may have run well.
-            since = since.below(batch.running).largest(since.above(batch.running))
-        return rules.rounded_down(lifted.size.raised_to(since.largest(rules.floor)).below(batch.running))
+        return rules.rounded_down(lifted.size.raised_to(since.largest(rules.floor)).below(failed))
 
-    def _evidence(self, history: _History, batch: BatchRecord, loop: Sequence[Incident]) -> _Evidence | None:
+    def _evidence(self, history: _History, failed: BatchSize, loop: Sequence[Incident]) -> _Evidence | None:
         facts = loop[-1].facts
+        has_fit_smaller_batches = facts.batch is not None and facts.batch.is_too_large
         # A reset may have leaked the memory.
-        has_run_out_of_memory = batch.is_too_large or (facts.is_out_of_memory and not facts.is_worn)
+        has_run_out_of_memory = has_fit_smaller_batches or (facts.is_out_of_memory and not facts.is_worn)
         if has_run_out_of_memory or len(loop) >= LOOP_CRASHES:
-            return _Evidence(batch.running, [*loop])
-        unproven = batch.running.above(history.ran_well)
+            return _Evidence(failed, [*loop])
+        unproven = failed.above(history.ran_well)
         for earlier in reversed(history.crashes):
             is_same = earlier.incident.facts.signature == facts.signature and may_be_load(earlier.incident)
             is_recent = self._served_s() - earlier.at <= RETURNS_WITHIN_S
@@ -151,8 +161,9 @@ class BatchLimits:
                 return _Evidence(both_unproven, [*dict.fromkeys([earlier.incident, *loop])])
         return None
 
-    def _follow_evidence(self, lifecycle: GroupLifecycle, rules: BatchRules, evidence: _Evidence, crashes: int) -> None:
-        """``crashes``: how many the loop has had."""
+    def _follow_evidence(
+        self, lifecycle: GroupLifecycle, rules: BatchRules, evidence: _Evidence, loop: Sequence[Incident]
+    ) -> None:
         limit = self.by_group.get(lifecycle.group)
         smaller = rules.smaller_than(evidence.failed, self._ran_well(lifecycle))
         if not smaller and limit is not None and not limit.is_permanent:
@@ -161,7 +172,8 @@ class BatchLimits:
                     each.verdict = Verdict.OPEN
             self._end(limit, f"it has not helped: {evidence.incidents[-1]} failed in a batch that cannot be smaller")
             return
-        has_loop_continued = crashes > LOOP_CRASHES or (crashes == LOOP_CRASHES and limit is not None)
+        has_outlasted_limit = limit is not None and any(each in limit.incidents for each in loop)
+        has_loop_continued = len(loop) > LOOP_CRASHES or (len(loop) == LOOP_CRASHES and has_outlasted_limit)
         if not has_loop_continued:
             smaller = smaller.raised_to(rules.floor).below(evidence.failed)
         if not smaller:

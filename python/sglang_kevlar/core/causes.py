@@ -105,10 +105,12 @@ def facts_of(error: BaseException, text: str) -> FailureFacts:
     if kind is ErrorKind.PEER_LOSS:
         return FailureFacts(has_lost_peer=True)
     places = [f"{frame.f_globals.get('__name__')}:{line}" for frame, line in walk_tb(error.__traceback__)]
+    # FlashInfer and other kernels quote CUDA's error in a text of their own.
+    is_hardware = kind is ErrorKind.DEVICE or (isinstance(error, RuntimeError) and re.search(_DEVICE_ERROR, text))
     return FailureFacts(
         exception=type(error).__name__,
         place="" if is_gpu_error(text) or not places else places[-1],
-        diagnosis=Diagnosis(Verdict.DEVICE) if kind is ErrorKind.DEVICE else None,
+        diagnosis=Diagnosis(Verdict.DEVICE) if is_hardware else None,
         is_out_of_memory=is_out_of_memory(text),
         is_injected=isinstance(error, InjectedError),
         needs_new_launch=any(isinstance(each, OutdatedLaunchError) for each in _with_causes(error)),
@@ -124,7 +126,7 @@ def _with_causes(error: BaseException) -> list[BaseException]:
 
 
 def with_last_words(facts: FailureFacts, last_words: str, has_served: bool) -> FailureFacts:
-    """Add what a library has logged. That is all there is if it has aborted the process, or its error was wrapped."""
+    """Add what a library has logged. That is all there is if it has aborted the process, or has failed at the start."""
     may_quote_client = has_served and bool(facts.exception)
     if may_quote_client:
         return facts

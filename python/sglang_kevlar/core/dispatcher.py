@@ -278,7 +278,7 @@ class Dispatcher(Generic[RequestT]):
         """All suspects wait for a trial, so it must not wait in a queue: the responses ahead of it may be endless.
 
         The requests that would start before it leave first. If it still waits, running ones follow, the youngest first,
-        and more at each step. They return once it has started.
+        and more at each step. They return once it has started. If none can leave, the next suspect is tried instead.
         """
         if (trial := self.trials.unstarted) is None:
             return
@@ -299,6 +299,8 @@ class Dispatcher(Generic[RequestT]):
             running.sort(key=lambda each: (each.priority, each.delivered_tokens))
             leaving = running[: trial.displaced + 1]
             trial.displaced += len(leaving)
+            if not leaving:
+                self.trials.end(trial, clock.monotonic())
         for other in leaving:
             self.relocate(other, Cause.FAILOVER if other.entry.started else Cause.QUEUE_MOVE)
 

@@ -148,11 +148,15 @@ class SuspectTrials:
         if self._paced is not None and self._paced.entry.attempt is None:
             self._paced = None
         if (trial := self._trial) is not None and self._is_over(trial, now):
-            self._trial = None
-            trial.request.tried_until = now
-            self._judge.on_trial_over(trial.request)
+            self.end(trial, now)
         if self._trial is None:
             self.lock.release()
+
+    def end(self, trial: Trial, now: float) -> None:
+        """Let the next suspect be tried. This one stays on its group."""
+        self._trial = None
+        trial.request.tried_until = now
+        self._judge.on_trial_over(trial.request)
 
     def _is_over(self, trial: Trial, now: float) -> bool:
         request, entry = trial.request, trial.request.entry

@@ -459,7 +459,8 @@ class KevlarScheduler(_Base):
             facts = facts_of(error, describe(error))
             self.heartbeat.crash(facts)  # at once, because the process may not survive the bisection
             crash = self._examine(error, loop)
-            self.heartbeat.crash(msgspec.structs.replace(facts, is_poison=crash.verdict is Verdict.REQUEST))
+            if crash.verdict is Verdict.REQUEST:
+                self.heartbeat.crash(msgspec.structs.replace(facts, is_poison=True, diagnosis=None))
             for plugin in self._plugins:
                 plugin.after_crash(crash)
             raise error

@@ -112,7 +112,9 @@ class Replica:
     @property
     def limit(self) -> BatchSize:
         switch = self.world.switches[self.group].get(BATCH_LIMIT)
-        return BatchSize() if switch is None else switch.limit_in_force
+        if switch is None:
+            return BatchSize()
+        return switch.limit if self.world.is_older_version else switch.limit_in_force
 
     @property
     def record(self) -> BatchRecord | None:

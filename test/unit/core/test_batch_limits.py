@@ -251,9 +251,22 @@ def test_a_limit_returns_only_for_the_same_crash_and_keeps_what_has_run_well_sin
     assert replicas.size() == permanent
 
 
-@pytest.mark.parametrize(("failed", "permanent"), [(128, BatchSize(requests=64)), (100, None)])
-def test_memory_that_runs_out_again_limits_for_good_unless_a_larger_batch_has_run_well(replicas, failed, permanent):
-    for requests in (128, failed):
-        replicas.crash(BatchSize(requests=requests), ran_well=BatchSize(100, 128), is_too_large=True)
+@pytest.mark.parametrize(("since", "permanent"), [(100, BatchSize(requests=100)), (128, None)])
+def test_memory_that_runs_out_again_limits_for_good_unless_that_batch_has_run_well_since(replicas, since, permanent):
+    for ran_well in (128, since):
+        replicas.crash(BatchSize(requests=128), ran_well=BatchSize(100, ran_well), is_too_large=True)
+        assert replicas.size()
         replicas.serve(CLEAN_S)
     assert replicas.size() == permanent
+
+
+def test_a_limit_for_another_crash_does_not_remove_the_floor(replicas: Replicas) -> None:
+    replicas.limits.adopt(replicas.lifecycles[0], BatchSize(4096), is_permanent=True)
+    assert replicas.sizes_after(3, running=BatchSize(requests=2), ran_well=BatchSize(192, 2))[-1] == BatchSize(4096)
+
+
+@pytest.mark.parametrize(("requests", "size"), [(200, BatchSize(4096, 64)), (60, BatchSize(4096))])
+def test_a_prompt_that_a_limit_cannot_split_is_evidence_only_against_a_new_number_of_requests(replicas, requests, size):
+    replicas.crash(is_too_large=True)
+    replicas.crash(BatchSize(6000, requests), is_too_large=True)
+    assert replicas.size() == size

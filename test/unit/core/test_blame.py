@@ -264,6 +264,17 @@ def test_queued_requests_give_way_to_a_trial_before_running_ones_and_only_if_the
     play(script)
 
 
+def test_a_trial_for_which_no_request_can_give_way_lets_the_next_suspect_run() -> None:
+    async def script(w: World) -> None:
+        await two_strikes(w, "a", "b")
+        await w.ready(1)
+        (first,) = running(w)
+        await report_queue(w, first)
+        assert running(w) == ["a", "b"]
+
+    play(script)
+
+
 def test_trial_of_a_silent_request_ends_and_waiting_for_trials_times_no_request_out() -> None:
     async def script(w: World) -> None:
         await two_strikes(w, "a", "b", "c")

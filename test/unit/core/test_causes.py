@@ -10,6 +10,7 @@ from sglang_kevlar.core.causes import (
     decode_diagnosis,
     decode_symptoms,
     encode_diagnosis,
+    facts_of,
     kind_of_error,
 )
 from sglang_kevlar.core.evidence import Diagnosis, Verdict
@@ -47,3 +48,9 @@ def test_the_phrases_that_hosts_exchange_stay_as_they_are() -> None:
     ):
         assert encode_diagnosis(diagnosis, "rank0 exited") == encode_diagnosis(diagnosis, cause) == cause
         assert decode_diagnosis(f"node 1 (b): {cause}") == diagnosis
+
+
+@pytest.mark.parametrize(("kind", "is_hardware"), [(RuntimeError, True), (ValueError, False)])
+def test_a_kernel_that_quotes_a_hardware_error_blames_the_device(kind: type[Exception], is_hardware: bool) -> None:
+    text = "BatchPrefillWithPagedKVCache failed with error uncorrectable ECC error encountered"
+    assert facts_of(kind(text), f"{kind.__name__}: {text}").is_hardware == is_hardware
