@@ -52,6 +52,13 @@ class LoadRecords:
     def set_launch(self, group: int, weights: LaunchWeights) -> None:
         self._write(f"g{group}.launch", weights)
 
+    def structure(self, group: int, shard: str) -> str | None:
+        """A digest of the parameters' names and types, which the launch's files gave this shard of the model."""
+        return self._read(f"g{group}.{shard}.structure", str)
+
+    def set_structure(self, group: int, shard: str, digest: str) -> None:
+        self._write(f"g{group}.{shard}.structure", digest)
+
     def last_update(self) -> LastUpdate | None:
         return self._read("update", LastUpdate)
 

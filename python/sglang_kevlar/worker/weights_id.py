@@ -71,7 +71,7 @@ class LoadedWeightsId:
                 with nullcontext() if is_of_update else checked_model_files(draft, is_draft=True):
                     return load(**options)
             if self._update_files is not None:
-                with self._identifying(self._update_files):
+                with self._identifying(self._update_files), checked_model_files(self._update_files):
                     return load(**options)
             try:
                 with self._identifying(files), checked_model_files(files):

@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -50,12 +51,14 @@ class Host:
         self.model = SimpleNamespace(
             model_path=self.checkpoint("launch"), hf_config=LlamaConfig(), quantization=None, revision=None
         )
+        self.model.hf_config._name_or_path = self.model.model_path
         self.reads: list[str] = []
         monkeypatch.setattr(DefaultModelLoader, "_prepare_weights", self._read)
         monkeypatch.setattr(DefaultModelLoader, "_get_weights_iterator", self._read)
         monkeypatch.setattr(preload.contract, "holds", lambda feature: True)  # it would check the stand-ins
         monkeypatch.setattr(preload, "_has_default_loader", lambda options: True)
         monkeypatch.setattr(preload, "get_model", lambda: SimpleNamespace(is_startup_weight_load_overlap=False))
+        monkeypatch.setattr(preload, "get_parallel", lambda: SimpleNamespace(tp_size=1, pp_size=1))
         monkeypatch.setattr(loader.cache_daemon, "holds", lambda loaded: False)
         monkeypatch.setattr(weights_id, "gather_from_ranks", lambda own: [own])
         self.weights: loader.StartWeights | None = None
@@ -79,8 +82,11 @@ class Host:
     def start(self, draft: str | None = None) -> list[str]:
         """Returns the folders that the new rank has read."""
 
-        def load(model_config: Any, **_: Any) -> None:
+        def load(model_config: Any, **_: Any) -> Any:
             DefaultModelLoader._prepare_weights(None, model_config.model_path)
+            # As Llama 4 and EmbeddingGemma do, the model has a part only if its configuration's folder has it.
+            has_part = Path(self.model.hf_config._name_or_path, "part").exists()
+            return SimpleNamespace(model=torch.nn.Linear(1, 1, bias=has_part))
 
         self.stop()
         self.reads, self.ids = [], weights_id.LoadedWeightsId()
@@ -161,6 +167,27 @@ def test_a_partial_update_is_not_loaded_over_another_update(host):
     host.logged("step1")
     host.start()
     assert not host.replay(host.logged("step2", TENSORS[:1])).success and host.reads == ["step1"]
+
+
+def test_a_model_that_depends_on_its_folder_is_built_as_at_the_launch_or_not_at_all(host):
+    Path(host.model.model_path, "part").touch()
+    host.start()
+    update = host.logged("step1")
+    shutil.rmtree(host.model.model_path)
+    with pytest.raises(OutdatedLaunchError, match="builds another model"):
+        host.start()
+    Path(update.model_path, "part").touch()
+    assert host.start() == ["step1"] and host.model.hf_config._name_or_path == host.model.model_path
+    Path(update.model_path, "modules.json").touch()
+    with pytest.raises(OutdatedLaunchError, match="builds another model"):
+        host.start()
+
+
+def test_an_update_from_the_launchs_folder_has_its_other_files_checked(host, monkeypatch):
+    host.logged("launch")
+    monkeypatch.setattr(weights_id, "checked_model_files", Mock(side_effect=OutdatedLaunchError("another tokenizer")))
+    with pytest.raises(OutdatedLaunchError, match="another tokenizer"):
+        host.start()
 
 
 def test_weights_that_are_quantized_while_they_load_take_the_path_of_the_running_ranks(host):

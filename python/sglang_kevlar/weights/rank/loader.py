@@ -167,7 +167,9 @@ class StartWeights:
         if update is not None and not self._can_map(options):
             return self._take_update(update, options)
         with self.preload.naming_the_update(options):
-            return self._take_launch_weights(options)
+            loaded = self._take_launch_weights(options)
+        self.preload.on_launch_weights(loaded)
+        return loaded
 
     def _can_map(self, options: dict[str, Any]) -> bool:
         """Whether this rank gets a model from memory, without reading any weight files."""

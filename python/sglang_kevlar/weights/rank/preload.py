@@ -10,24 +10,25 @@ start without that confirmation, the next one loads the launch's weights, if the
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 from unittest.mock import patch
 
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, UpdateWeightFromDiskReqOutput
 from sglang.srt.model_loader import loader as upstream
-from sglang.srt.runtime_context import get_model
+from sglang.srt.runtime_context import get_model, get_parallel
 
 from sglang_kevlar.config.load_records import LastUpdate, LoadRecords
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.upstream import contract, hub
 from sglang_kevlar.weights.messages import MAY_CHANGE_WEIGHTS, last_update_of
-from sglang_kevlar.worker.weights_id import UpdateHandler, WeightsGoneError, loaded_weights_id
+from sglang_kevlar.worker.weights_id import RESTORE_ADVICE, UpdateHandler, WeightsGoneError, loaded_weights_id
 
 logger = logging.getLogger(__name__)
 
@@ -91,8 +92,24 @@ class UpdatePreload:
             folder = str(files.find()[0].parent)
             self._preloaded = _Preloaded(update.rid, options["model_config"].model_path, folder)
             self._redirection.enter_context(_redirected(self._preloaded))
-            with loaded_weights_id.loading_update(files):
-                return load()
+            with loaded_weights_id.loading_update(files), _origin_if_gone(options["model_config"], folder):
+                loaded = load()
+            if self._records.structure(self._group, self._shard()) not in (None, _structure(loaded.model)):
+                raise WeightsGoneError(
+                    f"SGLang builds another model from {files.describe()} than it did from the launch's weights, "
+                    f"{self._preloaded.model_path}, so those are needed too. {RESTORE_ADVICE}"
+                )
+        return loaded
+
+    def on_launch_weights(self, loaded: Any) -> None:
+        """Some models are built according to the weight files that they find. A preload must build the same one."""
+        files = loaded_weights_id.files
+        if files is not None and files.are_complete():
+            self._records.set_structure(self._group, self._shard(), _structure(loaded.model))
+
+    def _shard(self) -> str:
+        parallel = get_parallel()
+        return f"rank{self._rank}.tp{parallel.tp_size}.pp{parallel.pp_size}"
 
     def on_draft(self, options: dict[str, Any]) -> None:
         if self._preloaded is not None:
@@ -195,6 +212,21 @@ def _files_of(update: LastUpdate) -> Iterator[WeightFiles]:
     assert loaded_weights_id.files is not None
     with hub.pinned_for_call(update.model_path, update.commit):
         yield WeightFiles(update.model_path, update.load_format or "auto", loaded_weights_id.files.revision)
+
+
+def _structure(model: Any) -> str:
+    parameters = sorted((name, str(tensor.dtype)) for name, tensor in model.named_parameters(remove_duplicate=False))
+    return hashlib.sha256(repr(parameters).encode()).hexdigest()
+
+
+def _origin_if_gone(model_config: Any, folder: str) -> AbstractContextManager[object]:
+    """Llama 4 looks for its vision weights in the folder that its configuration names."""
+    launch = loaded_weights_id.files
+    if launch is None or hub.is_name(launch.model_path) or launch.are_complete():
+        return nullcontext()
+    if os.path.exists(f"{folder}/modules.json"):  # EmbeddingGemma would read further weights, which no update loads
+        return nullcontext()
+    return patch.object(model_config.hf_config, "_name_or_path", folder)
 
 
 def _redirected(preloaded: _Preloaded) -> AbstractContextManager[object]:
