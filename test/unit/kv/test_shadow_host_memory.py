@@ -103,20 +103,25 @@ def test_in_place_of_sglang_the_stores_take_only_what_a_pods_limit_leaves(limit_
 
 
 @pytest.mark.parametrize(
-    ("limit_gib", "shadow_memory", "replicates"), [(8, None, False), (8, 1.0, True), (64, None, True)]
+    ("limit_gib", "shadow_memory", "has_stores", "has_standby"),
+    [(8, None, False, False), (8, 0, False, False), (8, 1.0, True, True), (64, None, True, True), (64, 0, False, True)],
 )
-def test_in_place_of_sglang_a_tight_pod_gets_no_store_and_no_standby(monkeypatch, limit_gib, shadow_memory, replicates):
+def test_in_place_of_sglang_a_tight_pod_gets_no_store_and_no_standby(
+    monkeypatch, limit_gib, shadow_memory, has_stores, has_standby
+):
     monkeypatch.setenv(drop_in.ENVIRONMENT, "1")
     monkeypatch.setattr(cgroups, "memory_limit", lambda: limit_gib * GIB)
     monkeypatch.setattr(cgroups, "available_memory", lambda: limit_gib * GIB)
+    monkeypatch.setattr(preparation.disaggregation, "decided", lambda plan, _: plan)
     view = SimpleNamespace(enable_hierarchical_cache=False, cpu_offload_gb=0)
-    launch = SimpleNamespace(view=view, join=None, server_args=SimpleNamespace(model_path="dummy"))
+    launch = SimpleNamespace(view=view, join=None, server_args=SimpleNamespace(model_path="dummy"), why_no_kv_reuse="")
     given = msgspec.structs.replace(plan(KevlarArgs(worker_groups=1, shadow_memory=shadow_memory)), on_device=True)
 
-    decided = preparation._with_stores(given, launch)
+    decided = preparation.KVPreparation().extend_plan(given, launch)
 
-    assert bool(decided.stores) == bool(decided.helpers) == (decided.kevlar.next_epoch != "off") == replicates
-    assert bool(decided.host_budget.get("ceiling")) == (limit_gib == 64)
+    assert bool(decided.stores) == bool(decided.helpers) == has_stores
+    assert (decided.kevlar.next_epoch != "off") == has_standby
+    assert bool(decided.host_budget.get("ceiling")) == (has_stores and limit_gib == 64)
 
 
 @pytest.mark.parametrize("gpus", [1, 2, 8])
