@@ -29,7 +29,7 @@ NOT_CARRIED = {
         SglangRequest: entry outcome call max_new_tokens priority ignores_eos is_probe has_stop_strings is_streamed
         SglangRequest: message attribution_line fast_path _blocks
         RequestOutcome: headers has_unchecked_grammar is_unsafe submitted rids media body_bytes kept fast_path
-        RequestOutcome: end_with_client on_dispatch
+        RequestOutcome: end_with_client on_dispatch in_fleet is_retried_by_router
         Call: weights has_constraint names tokenizes requests adapters
     """,
     "the replay of the recorded outputs and of the recorded end rebuilds it": """
