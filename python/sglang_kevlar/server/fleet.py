@@ -182,7 +182,10 @@ class _ProbeAdvice(RequestHooks):
 
     async def poll(self) -> None:
         now = clock.monotonic()
-        is_due = now >= self._known_at or self._outage.gives_back(now)
-        if is_due and (advice := self._probes.advice()) and advice != self._logged:
-            self._logged = advice
-            logger.warning("%s", advice)
+        if now < self._known_at and not self._outage.gives_back(now):
+            return
+        advice = self._probes.advice()
+        line = advice or self._probes.guess()
+        if line and line != self._logged:
+            self._logged = line
+            logger.log(logging.WARNING if advice else logging.INFO, "%s", line)

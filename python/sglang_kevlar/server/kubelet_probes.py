@@ -13,11 +13,14 @@ USER_AGENT = b"kube-probe/"
 
 HEALTH = "/health"
 #: Manifests use these for readiness, beside a liveness probe of `HEALTH`.
-_READINESS_PATHS = frozenset({"/health_generate", "/v1/models", "/ready", "/readiness"})
+_READINESS_PATHS = frozenset(
+    {"/health_generate", "/v1/models", "/model_info", "/get_model_info", "/ready", "/readiness"}
+)
 #: These pass without a replica, so a manifest that probes one has been adapted.
 _FRONTEND_PATHS = frozenset({FRONTEND_READY, "/liveness"})
 #: Nobody takes these for liveness.
 _NAMED_READINESS_PATHS = frozenset({"/ready", "/readiness"})
+_REMEDY = f"Probe /ready for readiness, and {FRONTEND_READY} for liveness."
 
 
 class KubeletProbes:
@@ -55,7 +58,17 @@ class KubeletProbes:
         if self._has_separate_readiness or self._paths & _FRONTEND_PATHS or not may_be_liveness:
             return ""
         return (
-            f"Kubernetes probes only {' and '.join(sorted(failing))}, which fails while no replica serves, so that "
-            "this pod leaves its Service. A liveness probe then kills the pod, with the streams that wait for the "
-            f"restart. Probe /ready for readiness, and {FRONTEND_READY} for liveness."
+            f"Kubernetes probes only {' and '.join(sorted(failing))}, which fails while no replica serves. As a "
+            "readiness probe, that takes this pod out of its Service. As a liveness probe, it kills the pod, with the "
+            f"streams that wait for the restart. {_REMEDY}"
+        )
+
+    def guess(self) -> str:
+        """Which probe is taken for which, if the paths' names do not say; otherwise empty."""
+        guessed = (self._paths & _READINESS_PATHS) - _NAMED_READINESS_PATHS
+        if not self._has_separate_readiness or not guessed or self._paths & _NAMED_READINESS_PATHS:
+            return ""
+        return (
+            f"Taking Kubernetes' probe of {HEALTH} for liveness, and {' or '.join(sorted(guessed))} for readiness. If "
+            f"it is the reverse, this pod stays in its Service during a restart, and is killed. {_REMEDY}"
         )

@@ -225,10 +225,14 @@ def test_ready_says_for_how_long_there_has_been_no_replica(fleet: str) -> None:
 # ---- probes
 
 ONLY = "Kubernetes probes only"
+GUESS = "probe of /health for liveness"
 #: the paths of the startup probe, and of liveness and readiness; the statuses of the last two in a restart; the log
 PROBES = {
-    "OME": (["/health_generate"], ["/health", "/health_generate"], [200, 503], ""),
-    "llm-d": (["/v1/models"], ["/health", "/v1/models"], [200, 503], ""),
+    "OME": (["/health_generate"], ["/health", "/health_generate"], [200, 503], GUESS),
+    "llm-d": (["/v1/models"], ["/health", "/v1/models"], [200, 503], GUESS),
+    "model info": ([], ["/health", "/get_model_info"], [200, 503], GUESS),
+    "a wrong guess": ([], ["/health_generate", "/health"] * 2, [503, 200] * 2, "If it is the reverse"),
+    "named readiness": ([], ["/health", "/ready"], [200, 503], ""),
     "both on /health": ([], ["/health", "/health"], [503, 503], f"{ONLY} /health,"),
     "and another at startup": (["/health_generate"] * 2, ["/health", "/health"], [503, 503], ONLY),
     "both on /v1/models": ([], ["/v1/models", "/v1/models"], [503, 503], f"{ONLY} /v1/models,"),
@@ -241,6 +245,7 @@ PROBES = {
 @pytest.mark.parametrize("name", PROBES)
 def test_a_restarting_pod_leaves_its_service_and_lives_if_its_probes_can_show_both(name, monkeypatch, caplog) -> None:
     startup, periodic, expected, advice = PROBES[name]
+    caplog.set_level(logging.INFO)
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "api")
 
     async def script(pod: Pod) -> None:
