@@ -87,6 +87,28 @@ class Drainer:
             for request in self.dispatcher.in_flight.values()
         )
 
+    async def spare_unresumable(self, lifecycle: GroupLifecycle, cause: str) -> bool:
+        """For an external worker that holds its requests through a restart, and resumes all of them itself.
+
+        Returns False if ending the epoch would fail no request. Otherwise the other requests migrate here, and the
+        caller has to leave the epoch alone. Those with a streak stay too, because no crash would ever convict them.
+        """
+        async with self.lock:
+            channel, dispatcher = self.groups.channels.get(lifecycle.group), self.dispatcher
+            requests = dispatcher.requests_on(lifecycle.group, lifecycle.epoch)
+            resumable = [each for each in requests if self._survives_loss(each)]
+            if channel is None or len(resumable) == len(requests):
+                return False
+            going = [each for each in resumable if self._has_target(each) and not dispatcher.judge.has_streak(each)]
+            if going and not lifecycle.serves:
+                dispatcher.judge.on_relief(lifecycle.group, lifecycle.epoch, going, clock.monotonic())
+                self._migrate(channel, dict.fromkeys(going), cause, "report")
+            return True
+
+    def _survives_loss(self, request: InFlight) -> bool:
+        may_fail_to_resume = bool(request.delivered_tokens) and not request.resumes_reliably
+        return self.dispatcher.eligibility.may_move(request) and not may_fail_to_resume
+
     async def _relieve(self, channel: Channel) -> None:
         """Migrate what other groups have capacity for. The stalled group may only be compiling a kernel."""
         dispatcher = self.dispatcher

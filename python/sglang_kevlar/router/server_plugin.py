@@ -72,7 +72,7 @@ class RouterPlugin(ServerPlugin):
     def attach(self, frontend: Frontend) -> None:
         self._manager, self._failover = frontend.manager, frontend.failover
         self._calls = frontend.calls
-        self._workers.all_known = frontend.groups.all_known
+        self._workers.drainer = frontend.failover.drainer
         failover, workers = frontend.failover, self._workers.table.groups
         self._relay = Relay(
             self._plan.kevlar, failover, workers, failover.events, failover.outputs.stalls, frontend.metrics

@@ -94,7 +94,7 @@ class ExternalWorkerWorld(ResponseSink):
             clients=self, groups=self.groups, plan=plan(args), paths=self.paths,
             incarnation="i", events=self.events, metrics=metrics,
         )  # fmt: skip
-
+        plain.drainer = self.actor.drainer
         self.servers = FailoverWorkerRegistry(self.actor, plain, self.paths.servers, key)
         self.failover = self.actor
 

@@ -23,6 +23,7 @@ from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.router.relay import attempt
 from sglang_kevlar.router.workers import known_answers, source, worker_channel
 from sglang_kevlar.router.workers.faults import QUEUE_MESSAGES
+from sglang_kevlar.router.workers.server_info import facts_of
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
@@ -377,6 +378,28 @@ async def test_requests_leave_a_server_without_a_replica_which_returns_with_its_
         assert (ours.failovers, ours.serving) == (["report"], [1])
         ours.workers[0].regain_replica()
         await eventually(lambda: ours.serving == [0, 1])
+
+
+async def test_only_a_stream_that_the_router_cannot_resume_waits_for_its_servers_replica(fleet, monkeypatch) -> None:
+    monkeypatch.setattr(source, "NO_REPLICA_GRACE_S", 0.1)
+    async with fleet() as ours:
+        stays, _, leaves = [await ours.begin(tokens=150) for _ in range(3)]
+        ours.workers[0].lose_replica()
+        first, *_ = ours.failover.dispatcher.in_flight.values()
+        ours.failover.journal.forbid_resume(first.entry, "its state is in its worker")
+        assert await leaves == RIGHT and ours.tries == [2, 2] and not stays.done()
+        ours.workers[0].regain_replica()
+        assert await stays == RIGHT and ours.tries == [2, 2]
+
+
+async def test_a_hang_of_the_only_server_is_left_to_it_if_it_runs_sglang_kevlar(fleet, monkeypatch) -> None:
+    monkeypatch.setattr(source, "facts_of", lambda info, _: facts_of(info, {"paths": {"/kevlar/status": {}}}))
+    async with fleet(1, hang_timeout=0.2) as ours:
+        result = await ours.begin()
+        ours.workers[0].hangs = True
+        await asyncio.sleep(0.6)
+        ours.workers[0].hangs = False
+        assert await result == RIGHT and ours.tries == [1]
 
 
 @pytest.mark.parametrize("first_back", [0, 1])

@@ -51,6 +51,8 @@ class ServerFacts:
     worker_type: WorkerType = ""
     #: The port at which decode workers request this prefill worker's KV.
     bootstrap_port: int = 0
+    #: Whether the worker runs SGLang-Kevlar.
+    is_kevlar: bool = False
     fields: Fields = field(default_factory=dict)
     #: The complete ``/server_info``.
     info: ServerInfo = field(default_factory=dict, repr=False)
@@ -121,9 +123,15 @@ def facts_of(info: ServerInfo, schema: object = None) -> ServerFacts:
         publisher=events if isinstance(events := info.get("kv_events"), dict) else {},
         worker_type=cast(WorkerType, "" if mode == "null" else mode),
         bootstrap_port=info.get("disaggregation_bootstrap_port") or 0,
+        is_kevlar=_has_route(schema, "/kevlar/status"),
         fields=fields_of(schema),
         info=info,
     )
+
+
+def _has_route(schema: object, path: str) -> bool:
+    paths = schema.get("paths") if isinstance(schema, dict) else None
+    return isinstance(paths, dict) and path in paths
 
 
 def _ranks(info: Mapping[str, Any]) -> int:

@@ -5,7 +5,8 @@ second shows that its HTTP server responds. The tokens of its requests show that
 (`silence`). A worker that comes back at the same address begins a new epoch.
 
 A worker that runs SGLang-Kevlar outlives its replicas, and says in ``/ready`` that it has none. It is then lost as soon
-as another worker serves. Until then its requests stay, because it has their KV.
+as another worker serves. Until then its requests stay, because it has their KV. A request that the router cannot resume
+stays in any case, and keeps the epoch from ending.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import asyncio
 import logging
 import uuid
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -26,10 +27,11 @@ import msgspec
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice
+from sglang_kevlar.core.drain import Drainer
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.fleet import NO_REPLICA_FIELD
-from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
@@ -143,8 +145,8 @@ class ExternalWorkers(GroupSource):
         self.on_join: Callable[[WorkerAddress, ServerInfo], Awaitable[object]] = _ignore
         #: Called when a worker begins or ceases to serve.
         self.on_change: Callable[[], None] = lambda: None
-        #: Returns all groups that the frontend knows, which may include worker groups of its own.
-        self.all_known: Callable[[], Iterable[KnownGroup]] = self.table.groups.values
+        #: That of the failover core; None while there is no core, and so no request.
+        self.drainer: Drainer | None = None
 
     def start(self) -> None:
         for g in self.table.groups.values():
@@ -348,8 +350,10 @@ class ExternalWorkers(GroupSource):
             if poll.tokens != tokens:
                 state.paused_since = None
             is_paused = state.paused_since is not None and now - state.paused_since < self._args.hold_timeout
-            if is_paused or state.lacks_replica:  # the worker's own --hold-timeout bounds the wait for its replica
-                state.silence = WorkerSilence(self._args)  # it is silent without hanging
+            # SGLang-Kevlar detects its own hangs, and its --hold-timeout bounds the wait for its replica.
+            recovers_by_itself = state.lacks_replica or (state.facts.is_kevlar and not self._another_serves(g))
+            if is_paused or recovers_by_itself:
+                state.silence = WorkerSilence(self._args)  # its silence is not judged
             tokens = poll.tokens
             just_sent = channel.tokens_to_encode - encoded[0] if channel else 0
             if silent_for >= self._args.lease + ENCODE_S_PER_MTOKEN * just_sent / 1e6:
@@ -365,7 +369,7 @@ class ExternalWorkers(GroupSource):
             self.act(self.table.suspect(g, silent or state.silence.suspicion or state.unready))
 
     async def _poll_readiness(self, g: ExternalWorker) -> Loss:
-        """Follow the worker's ``/ready``. Returns when the worker has no replica, and another one serves."""
+        """Follow the worker's ``/ready``. Returns when the worker has no replica, and others take its requests."""
         state = self._states[g.id]
         interval_s = POLL_INTERVAL_S
         while True:
@@ -382,13 +386,18 @@ class ExternalWorkers(GroupSource):
             state.unready = f"{g.url} has no replica"
             if lost_for_s < NO_REPLICA_GRACE_S:
                 interval_s = min(POLL_INTERVAL_S, max(FAST_POLL_INTERVAL_S, NO_REPLICA_GRACE_S - lost_for_s))
-            elif self._another_serves(g):
+            elif self._another_serves(g) and not await self._keeps_requests(g, state.unready):
                 return Loss("report", state.unready, clock.monotonic() - lost_for_s)
             self.act(self.table.suspect(g, state.unready))
 
     def _another_serves(self, g: ExternalWorker) -> bool:
-        others = (other for other in self.all_known() if other is not g and other.worker_type != "prefill")
-        return any(other.lifecycle.serves and not other.lifecycle.suspicions for other in others)
+        """The other may also be a worker group of the frontend's own."""
+        loads = () if self.drainer is None else self.drainer.groups.router.groups.values()
+        others = (load.lifecycle for load in loads if load.lifecycle.known is not g)
+        return any(not other.suspicions and other.known.worker_type != "prefill" for other in others)
+
+    async def _keeps_requests(self, g: ExternalWorker, cause: str) -> bool:
+        return self.drainer is not None and await self.drainer.spare_unresumable(g.lifecycle, cause)
 
     async def _why_silent(self, g: ExternalWorker) -> str:
         """Empty if the worker's HTTP server responds. The response also updates the worker's weight version."""

@@ -64,6 +64,7 @@ class StandaloneRouter:
         groups, events = WorkerGroups([self.workers]), FailoverEvents(metrics)
         journal = Journal(args, uuid.uuid4().hex[:8])
         self.failover = failover = _RelayFailover(args, journal, groups, _NoEngine(), events, metrics)
+        self.workers.drainer = failover.drainer
         stalls = StallReports(RollingLatency(), failover.groups.router)
         failover.hooks.append(stalls)
         self.relay = Relay(args, failover, self.workers.table.groups, events, stalls, metrics)
