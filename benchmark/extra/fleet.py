@@ -1,0 +1,238 @@
+#!/usr/bin/env python3
+"""One of two pods loses its rank, and cannot reload for a while. What do clients see, with SGLang's pods and with ours?
+
+    python benchmark/extra/fleet.py [--quick] [--routers smg ours] [--faults kill crash] [--outage 90]
+
+Two SGLang servers stand behind one smg, and two of ours with --fleet on behind another. In a second run, two of ours
+stand behind SGLang-Kevlar's router, once in each mode. The two routers of a run get the same requests at the same time,
+and no client retries. The engines are paced. It needs smg in $KEVLAR_ROUTERS, or in .venv/routers.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "test"))
+
+import report
+from kevlar_testing.conformance.client import Answer, ask
+from kevlar_testing.e2e.batch_faults import ILLEGAL_ACCESS
+from kevlar_testing.e2e.pods import MODEL_NAME, KevlarPod, Pod, SglangPod, other_router, running_pods
+from kevlar_testing.e2e.server import Server
+from options import parse_with_quick
+from servers import exit_on_sigterm, make_model
+from sglang_cpu import pacing
+
+#: A decode step takes about 0.15 s, so that four ranks mostly sleep.
+PACE = {pacing.VARIABLE: "slowdown=4,load_s=0.1"}
+PATHS = ("/v1/chat/completions", "/v1/completions", "/generate")
+OUTPUT_TOKENS = 50
+#: Seconds of load before the fault, and after the reload may begin.
+LEAD_S, TAIL_S = 12.0, 10.0
+#: A token that was computed before the fault may arrive this much later.
+IN_TRANSIT_S = 0.5
+CLIENT_TIMEOUT_S = 300.0
+
+
+@dataclass
+class Request:
+    number: int
+    answer: Answer = field(default_factory=Answer)
+    #: the monotonic time of each event of a stream
+    events_at: list[float] = field(default_factory=list)
+
+    @property
+    def is_streamed(self) -> bool:
+        return self.number % 4 < 2  # in pairs, because a router may alternate between the pods
+
+    @property
+    def has_failed(self) -> bool:
+        return not self.answer.done or bool(self.answer.error)
+
+    @property
+    def text(self) -> str:
+        return self.answer.choices[0].text
+
+    @property
+    def longest_wait_s(self) -> float:
+        """For the first event, between two events, or for a response that is not streamed."""
+        times = [self.answer.started, *self.events_at, self.answer.ended]
+        return max(after - before for before, after in itertools.pairwise(times))
+
+    def kind(self, fault_at: float) -> str:
+        if not self.is_streamed:
+            return "not streamed"
+        has_begun = bool(self.events_at) and self.events_at[0] < fault_at + IN_TRANSIT_S
+        return "stream that had begun" if has_begun else "other stream"
+
+    def run(self, url: str) -> None:
+        path = PATHS[self.number % len(PATHS)]
+        ask(url, path, self._body(path), CLIENT_TIMEOUT_S, self._on_event, self.answer)
+
+    def has_changed(self, url: str) -> bool:
+        """Whether the request gets another text now, without a fault."""
+        again = Request(self.number)
+        again.run(url)
+        if again.text != self.text:
+            print(f"request {self.number}: {self.answer.approximate or 'not marked as approximate'}", file=sys.stderr)
+        return again.text != self.text
+
+    def _on_event(self, _: int) -> None:
+        self.events_at.append(time.monotonic())
+
+    def _body(self, path: str) -> dict[str, Any]:
+        prompt = f"{self.number * 7919 % 1000} is the number of this request. def main("
+        body = {"model": MODEL_NAME, "stream": self.is_streamed}
+        sampling = {"temperature": 0, "ignore_eos": True}
+        if path == "/generate":
+            return body | {"text": prompt, "sampling_params": sampling | {"max_new_tokens": OUTPUT_TOKENS}}
+        asked = {"prompt": prompt} if path == "/v1/completions" else {"messages": [{"role": "user", "content": prompt}]}
+        return body | asked | sampling | {"max_tokens": OUTPUT_TOKENS}
+
+
+class Deployment(NamedTuple):
+    #: URLs, by the name in the table
+    routers: dict[str, str]
+    #: the pods that get the fault
+    victims: list[Pod]
+
+
+def kill(victims: Sequence[Pod]) -> None:
+    for pod in victims:
+        pod.kill_rank()
+
+
+def crash(victims: Sequence[Pod]) -> None:
+    """The next forward pass raises an error after which the GPU is unusable in that process."""
+    before = {pod: pod.faults.crashes for pod in victims}
+    for pod in victims:
+        pod.faults.plant(ILLEGAL_ACCESS, context=0)
+    while before:
+        time.sleep(0.01)
+        for pod in [pod for pod, crashes in before.items() if pod.faults.crashes > crashes]:
+            pod.faults.plant()
+            del before[pod]
+
+
+FAULTS: dict[str, Callable[[Sequence[Pod]], None]] = {"kill": kill, "crash": crash}
+
+
+class Load(threading.Thread):
+    """Sends each router the same request at each interval."""
+
+    def __init__(self, routers: dict[str, str], interval_s: float) -> None:
+        super().__init__(daemon=True)
+        self._routers, self._interval_s = routers, interval_s
+        self._ends = threading.Event()
+        self._clients: list[threading.Thread] = []
+        self.requests: dict[str, list[Request]] = {name: [] for name in routers}
+
+    def run(self) -> None:
+        for number in itertools.count():
+            for name, url in self._routers.items():
+                self.requests[name].append(request := Request(number))
+                self._clients.append(threading.Thread(target=request.run, args=(url,), daemon=True))
+                self._clients[-1].start()
+            if self._ends.wait(self._interval_s):
+                return
+
+    def finish(self) -> None:
+        self._ends.set()
+        for thread in [self, *self._clients]:
+            thread.join()
+
+
+def behind_smg(stack: contextlib.ExitStack, args: argparse.Namespace, folder: Path) -> Deployment:
+    routers, victims = {}, []
+    for name, kind in (("SGLang, smg", SglangPod), ("ours, smg", KevlarPod)):
+        pods = stack.enter_context(running_pods(kind, 2, args.model, folder, env=PACE))
+        smg = other_router("smg", [pod.url for pod in pods], folder / f"smg-{kind.__name__}", "--policy", args.policy)
+        routers[name] = stack.enter_context(smg)
+        victims.append(pods[0])
+    return Deployment(routers, victims)
+
+
+def behind_ours(stack: contextlib.ExitStack, args: argparse.Namespace, folder: Path) -> Deployment:
+    pods = stack.enter_context(running_pods(KevlarPod, 2, args.model, folder, env=PACE))
+    routers = {}
+    for mode in ("relay", "token"):
+        router = Server(None, folder / f"{mode}-router", "--router-mode", mode, behind=[pod.url for pod in pods])
+        routers[f"ours, our router in {mode} mode"] = stack.enter_context(router).url
+    return Deployment(routers, pods[:1])
+
+
+DEPLOYMENTS = {"smg": behind_smg, "ours": behind_ours}
+
+
+def measure(args: argparse.Namespace, deployment: Deployment, fault: str) -> list[list[object]]:
+    load = Load(deployment.routers, args.interval)
+    load.start()
+    time.sleep(LEAD_S)
+    with contextlib.ExitStack() as blocked:
+        for pod in deployment.victims:
+            blocked.enter_context(pod.faults.slow_restarts())
+        FAULTS[fault](deployment.victims)
+        fault_at = time.monotonic()
+        while time.monotonic() < fault_at + args.outage:
+            time.sleep(0.1)
+            for pod in deployment.victims:
+                pod.restart_if_exited()
+        assert all(pod.faults.restarts_waiting for pod in deployment.victims), "a reload was not blocked"
+    time.sleep(TAIL_S)
+    load.finish()
+    rows: list[list[object]] = []
+    for name, url in deployment.routers.items():
+        rows += [[fault, name, *row] for row in rows_of(load.requests[name], url, fault_at)]
+    return rows
+
+
+def rows_of(requests: list[Request], url: str, fault_at: float) -> list[list[object]]:
+    rows: list[list[object]] = []
+    for kind in ("stream that had begun", "other stream", "not streamed"):
+        of_kind = [each for each in requests if each.answer.ended > fault_at and each.kind(fault_at) == kind]
+        complete = [each for each in of_kind if not each.has_failed]
+        with ThreadPoolExecutor() as threads:
+            in_flight = [each for each in complete if each.answer.started < fault_at]
+            changed = sum(threads.map(lambda each: each.has_changed(url), in_flight))
+        longest = f"{max(each.longest_wait_s for each in complete):.1f}" if complete else "-"
+        rows.append([kind, len(of_kind), len(of_kind) - len(complete), changed, longest])
+    return rows
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", type=Path)
+    parser.add_argument("--routers", nargs="+", choices=DEPLOYMENTS, default=list(DEPLOYMENTS))
+    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
+    parser.add_argument("--outage", type=float, default=90.0, help="seconds for which the reload is blocked")
+    parser.add_argument("--interval", type=float, default=1.0, help="seconds between two requests to each router")
+    parser.add_argument("--policy", default="cache_aware", help="of smg")
+    parser.add_argument("--logs", type=Path, help="keep the servers' logs in this folder")
+    args = parse_with_quick(parser, routers=["smg"], faults=["kill"], outage=30.0, interval=2.0)
+    args.model = args.model or make_model()
+    exit_on_sigterm()
+    before, rows = report.machine(), []
+    with tempfile.TemporaryDirectory() as temporary:
+        for routers, fault in itertools.product(args.routers, args.faults):
+            with contextlib.ExitStack() as stack:
+                folder = Path(args.logs or temporary, f"{routers}-{fault}")
+                rows += measure(args, DEPLOYMENTS[routers](stack, args, folder), fault)
+    print(report.describe(before))
+    head = ["fault", "pods, router", "request", "count", "failed", "changed", "longest wait, s"]
+    print(report.markdown(head, rows))
+
+
+if __name__ == "__main__":
+    main()
