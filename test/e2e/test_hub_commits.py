@@ -185,7 +185,7 @@ def test_after_an_update_a_pruned_cache_needs_only_the_new_commit(models, other_
 
 
 @slow
-def test_the_log_names_the_commit_that_a_pruned_cache_has_lost(models, tmp_path):
+def test_a_server_exits_soon_and_names_the_commit_that_a_pruned_cache_has_lost(models, tmp_path):
     with VersionedHub(tmp_path / "home") as hub:
         first = hub.push(NAME, models / "llama-f32")
         hub.download(NAME)
@@ -194,7 +194,9 @@ def test_the_log_names_the_commit_that_a_pruned_cache_has_lost(models, tmp_path)
             hub.push(NAME, models / "llama-f32")
             hub.download(NAME)
             server.kill(0)
-            eventually(lambda: f"{NAME} (commit {first}), are gone" in server.log.read_text(), 120)
+            assert server.process.wait(300) == 1, server.log_end()
+            last_words = server.log.read_text().partition("only a new launch can use the model's files")[2]
+            assert f"{NAME} (commit {first}), are gone" in last_words
 
 
 @slow
