@@ -349,11 +349,8 @@ class ExternalWorkers(GroupSource):
             silent_for = silent_for + elapsed if silent and poll.tokens == tokens else 0.0
             if poll.tokens != tokens:
                 state.paused_since = None
-            is_paused = state.paused_since is not None and now - state.paused_since < self._args.hold_timeout
-            # SGLang-Kevlar detects its own hangs, and its --hold-timeout bounds the wait for its replica.
-            recovers_by_itself = state.lacks_replica or (state.facts.is_kevlar and not self._another_serves(g))
-            if is_paused or recovers_by_itself:
-                state.silence = WorkerSilence(self._args)  # its silence is not judged
+            if self._may_be_silent(g, now):
+                state.silence = WorkerSilence(self._args)
             tokens = poll.tokens
             just_sent = channel.tokens_to_encode - encoded[0] if channel else 0
             if silent_for >= self._args.lease + ENCODE_S_PER_MTOKEN * just_sent / 1e6:
@@ -367,6 +364,14 @@ class ExternalWorkers(GroupSource):
                 if (loss := self._judge_scheduler(g, channel, poll, now)) is not None:
                     return loss
             self.act(self.table.suspect(g, silent or state.silence.suspicion or state.unready))
+
+    def _may_be_silent(self, g: ExternalWorker, now: float) -> bool:
+        """Whether a lack of tokens is no reason to take the worker's requests away."""
+        state = self._states[g.id]
+        is_paused = state.paused_since is not None and now - state.paused_since < self._args.hold_timeout
+        # SGLang-Kevlar detects its own hangs, and its --hold-timeout bounds the wait for its replica.
+        recovers_by_itself = state.lacks_replica or (state.facts.is_kevlar and not self._another_serves(g))
+        return is_paused or recovers_by_itself
 
     async def _poll_readiness(self, g: ExternalWorker) -> Loss:
         """Follow the worker's ``/ready``. Returns when the worker has no replica, and others take its requests."""
