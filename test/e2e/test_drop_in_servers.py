@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -14,13 +15,14 @@ import httpx
 import psutil
 import pytest
 
+from kevlar_testing.paths import REPOSITORY
 from kevlar_testing.ports import free_port
 from kevlar_testing.release_lines import IS_0_5
 from kevlar_testing.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-HOOK = "import sglang_kevlar.upstream.command as command; command.replace()"
+HOOK = re.search(r"echo '(.*)' >\S*_command\.pth", (REPOSITORY / "docker/install.sh").read_text())[1]
 MODULE = [sys.executable, "-m", "sglang.launch_server", "--model-path"]
 SERVE = [str(Path(sys.executable).with_name("sglang")), "serve"]
 ADMIN_KEY = "the-admin-key"
