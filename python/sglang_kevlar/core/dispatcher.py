@@ -287,15 +287,16 @@ class Dispatcher(Generic[RequestT]):
         is_report_new = lifecycle.reported_at - (trial.made_room_at or suspect.attempt.sent_at) >= MAX_QUEUED_TRIAL_S
         if not channel.reports_progress or not is_report_new:
             return
-        queued = {self.find(wire_rid, channel) for wire_rid, _ in channel.queued()}
+        # In the queue's order, in which those that leave then return.
+        queued = dict.fromkeys(filter(None, (self.find(wire_rid, channel) for wire_rid, _ in channel.queued())))
         if suspect not in queued:
             return
         trial.made_room_at = clock.monotonic()
-        others = [each for each in self.requests_on(channel.group, channel.epoch) if each is not suspect]
-        others = [*filter(self._may_give_way, others)]
-        leaving = [each for each in others if each in queued and each.precedence >= suspect.precedence]
+        ahead = [each for each in queued if each is not suspect and each.precedence >= suspect.precedence]
+        leaving = [*filter(self._may_give_way, ahead)]
         if not leaving and not any(rank.is_prefilling for rank in lifecycle.ranks.values()):
-            running = [each for each in others if each not in queued]
+            on_group = self.requests_on(channel.group, channel.epoch)
+            running = [each for each in on_group if each not in queued and self._may_give_way(each)]
             running.sort(key=lambda each: (each.priority, each.delivered_tokens))
             leaving = running[: trial.displaced + 1]
             trial.displaced += len(leaving)

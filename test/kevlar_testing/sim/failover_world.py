@@ -77,6 +77,8 @@ class CheckedEvents(FailoverEvents):
         alike = [held for held in moved if held != rid and self.weights(held) == self.weights(rid)]
         # A suspect has to wait for its trial, and delays no other request.
         waiting = [held for held in alike if self.sim.served(held) and held not in requests.trials]
+        if requests.in_flight[rid].entry.moves:  # it has left a group's queue, so only streams go before it
+            waiting = [held for held in waiting if not moved[held].is_unstarted]
         is_retry_of_suspect = bool(requests.in_flight[rid].entry.strikes)
         assert not waiting or is_retry_of_suspect, f"new request {rid} goes before redirected {waiting}"
         super().dispatched(rid)
