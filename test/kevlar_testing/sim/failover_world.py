@@ -486,7 +486,7 @@ class Sim(ResponseSink):
             self.given_out = now
         elif self.well_since <= now - 1:
             assert self.given_out > now - 1, "some were given out, and then no more"
-        if len(actor.dispatcher.trials) or actor.dispatcher.trials.isolated_group is not None:
+        if len(actor.dispatcher.trials) or actor.dispatcher.trials.closed_group is not None:
             self.tried_at = now
         # After a crash some requests wait for their trial. The actor checks the trial's deadline four times a second.
         if actor.groups.router.groups and not actor.dispatcher._pumping and now - self.tried_at > 0.5:
