@@ -1,4 +1,4 @@
-"""`test/unit/reform/test_dead_peer.py` with NCCL, whose kernels wait forever for a crashed rank, also in a graph."""
+"""`test/unit/rank_reuse/test_dead_peer.py` with NCCL, whose kernels wait forever for a dead rank, also in a graph."""
 
 from __future__ import annotations
 

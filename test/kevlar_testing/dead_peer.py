@@ -26,8 +26,8 @@ import torch.distributed as dist  # noqa: E402
 from sglang.srt.distributed import parallel_state  # noqa: E402
 from sglang.srt.layers.sampler import Sampler  # noqa: E402
 
-from sglang_kevlar.reform import communicators, device_aborts  # noqa: E402
-from sglang_kevlar.reform.policy import LEAVE, LEAVE_TIMEOUT_S  # noqa: E402
+from sglang_kevlar.rank_reuse import communicators, device_aborts  # noqa: E402
+from sglang_kevlar.rank_reuse.policy import LEAVE, LEAVE_TIMEOUT_S  # noqa: E402
 from sglang_kevlar.runtime.supervisor.free_port import free_port  # noqa: E402
 
 TIMEOUT_S = 120.0

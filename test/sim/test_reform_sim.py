@@ -1,4 +1,4 @@
-"""The real `reform.controller` and `core.membership` over the processes of `reform_world`.
+"""The real `rank_reuse.controller` and `core.membership` over the processes of `reform_world`.
 
 Replay one run with ``python test/sim/campaign.py --world reform --seed N``.
 """
@@ -16,8 +16,8 @@ from kevlar_testing.sim.reform_process import Process
 from kevlar_testing.sim.reform_world import Group, simulate
 from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
-from sglang_kevlar.reform.controller import BlamedEnd
-from sglang_kevlar.reform.policy import LEAVE_RETRY_INTERVAL_S, Reforming
+from sglang_kevlar.rank_reuse.controller import BlamedEnd
+from sglang_kevlar.rank_reuse.policy import LEAVE_RETRY_INTERVAL_S, Reforming
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 pytestmark = pytest.mark.gate

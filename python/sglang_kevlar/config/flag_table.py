@@ -292,7 +292,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             remote="inherited",
         ),
     ] = "auto"
-    # See `reform.policy`.
+    # See `rank_reuse.policy`.
     reform: Annotated[
         Literal["auto", "on", "off"],
         Flag(

@@ -216,7 +216,7 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def reforms(self) -> bool:
-        """Whether the surviving ranks of a failed epoch can join the next one (`reform.policy`)."""
+        """Whether the surviving ranks of a failed epoch can join the next one (`rank_reuse.policy`)."""
         return self.on_device and self.kevlar.reform == "on" and self.node is None
 
     @property
@@ -325,7 +325,7 @@ class Paths:
         return f"{self.run_dir}/g{group}.rank{rank}.speeds"
 
     def canary(self, group: int, rank: int) -> str:
-        """The rank's responses to the canary in its first epoch, for its successors too (`reform.canary`)."""
+        """The rank's responses to the canary in its first epoch, for its successors too (`rank_reuse.canary`)."""
         return f"{self.run_dir}/g{group}.rank{rank}.canary"
 
     def epoch_file(self, group: int) -> str:

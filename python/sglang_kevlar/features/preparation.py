@@ -30,7 +30,7 @@ _FLAGS = {
     "streams": ("peers", "stream_retention", "stream_memory"),
     "integrity": ("audit_share", "on_corruption", "audit_workers"),
     "router": ("worker_urls", "service_discovery", "ca_cert_paths", "client_cert_path"),
-    "reform": ("reform", "spare_ranks"),
+    "rank_reuse": ("reform", "spare_ranks"),
     "devices": ("spare_gpus", "node_grace"),
     "chaos": ("allow_chaos",),
 }
@@ -87,7 +87,7 @@ class AbsentFeatures(PreparationPlugin):
         return next((f"it {_needs(package)}" for package in _WARM_STANDBY_NEEDS if package in self._packages), None)
 
     def why_no_reset(self) -> str:
-        return f"it {_needs('reform')}" if "reform" in self._packages else ""
+        return f"it {_needs('rank_reuse')}" if "rank_reuse" in self._packages else ""
 
 
 def _flags_that_need(package: str, kevlar: KevlarArgs, request: LaunchRequest) -> Iterator[str]:

@@ -29,7 +29,7 @@ def supervisor_class(plan: LaunchPlan) -> type[Supervisor]:
     ranks_may_survive = plan.reforms or not plan.why_no_reset
     if not ranks_may_survive or plan.why_idle:
         return Supervisor
-    from sglang_kevlar.reform.supervisor import ReformingSupervisor
+    from sglang_kevlar.rank_reuse.supervisor import ReformingSupervisor
 
     return ReformingSupervisor
 

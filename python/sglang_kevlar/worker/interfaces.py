@@ -91,7 +91,7 @@ class SchedulerHooks:
     # --- at the end
 
     def close(self) -> None:
-        """Stop all threads. Called only in a process that outlives its epoch (`reform`)."""
+        """Stop all threads. Called only in a process that outlives its epoch (`rank_reuse`)."""
 
 
 class KVConnector(SchedulerHooks):

@@ -1,4 +1,4 @@
-"""A rank leaves its epoch twice and serves a third one, as in `reform/rank.py` but without a supervisor."""
+"""A rank leaves its epoch twice and serves a third one, as in `rank_reuse/rank.py` but without a supervisor."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ import torch
 
 from kevlar_testing.gpu_simulated import simulated_gpu
 from kevlar_testing.gpu_simulated.driven_scheduler import DrivenScheduler, requests, run, server_args
-from sglang_kevlar.reform import communicators, teardown
-from sglang_kevlar.reform.epoch_loop import EpochLoop, EpochOver
-from sglang_kevlar.reform.retained_model import RetainedModel
+from sglang_kevlar.rank_reuse import communicators, teardown
+from sglang_kevlar.rank_reuse.epoch_loop import EpochLoop, EpochOver
+from sglang_kevlar.rank_reuse.retained_model import RetainedModel
 
 #: In the second epoch the rank is asked to leave before this step, while requests run.
 LEAVES = 7

@@ -16,7 +16,7 @@ LOADS, BINDS, LEAVES = 4.0, 1.0, 0.1
 
 
 class Process(GroupProcess):
-    """The supervisor sees this process as a `reform.controller.LeavingMemberState`.
+    """The supervisor sees this process as a `rank_reuse.controller.LeavingMemberState`.
 
     Its states are "loading", "waiting", "binding", "serving", "leaving", "dead" and "reaped".
     """

@@ -1,5 +1,5 @@
-"""A simulated worker group under the real `reform.controller`: ranks, a detokenizer and spares that load, bind, serve
-and leave.
+"""A simulated worker group under the real `rank_reuse.controller`: ranks, a detokenizer and spares that load, bind,
+serve and leave.
 
 The world tracks every process, so it can check that each epoch consists of the right processes (`test_reform_sim`).
 """
@@ -11,8 +11,8 @@ from kevlar_testing.sim.group_world import FENCE, RESTART, SEATS, GroupWorld, Su
 from kevlar_testing.sim.reform_judge import LONGEST_REST, Judge
 from kevlar_testing.sim.reform_process import BINDS, LOADS, SPARES, FakeForkServer, Process
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.reform.controller import ReformingGroup
-from sglang_kevlar.reform.policy import LEAVE_TIMEOUT_S
+from sglang_kevlar.rank_reuse.controller import ReformingGroup
+from sglang_kevlar.rank_reuse.policy import LEAVE_TIMEOUT_S
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 ARGS = KevlarArgs(

@@ -9,7 +9,7 @@ import msgspec
 from kevlar_testing.fakes import behaviors
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.features.supervisor import plugins, supervisor_class
-from sglang_kevlar.reform import controller
+from sglang_kevlar.rank_reuse import controller
 from sglang_kevlar.runtime.processes.process import die_with_parent
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor.orders import Rendezvous

@@ -39,7 +39,7 @@ def test_features_that_are_on_by_default_are_switched_off() -> None:
         (["--tokenizer-worker-num", "2"], {}, "--tokenizer-worker-num", "streams"),
         ([], {"worker_urls": ("http://127.0.0.1:1",)}, "--worker-urls", "router"),
         ([], {"worker_groups": 0}, "--worker-groups 0", "router"),
-        ([], {"spare_ranks": 1}, "--spare-ranks", "reform"),
+        ([], {"spare_ranks": 1}, "--spare-ranks", "rank_reuse"),
         ([], {"allow_chaos": True}, "--allow-chaos", "chaos"),
     ],
 )

@@ -3,7 +3,7 @@
 A reset follows an exception that all ranks have raised, or a failure of the detokenizer. Each rank leaves its loop,
 waits until its device is idle, and reports the place at which it has left. Equal places and idle devices show that no
 collective is half done. The ranks agree through their supervisor, because a collective could pair with an unfinished
-one. Any doubt rules the reset out. A rank finds its own (`reform.reset_plugin`), and this module finds the others.
+one. Any doubt rules the reset out. A rank finds its own (`rank_reuse.reset_plugin`), and this module finds the others.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from sglang_kevlar.core import recovery
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.recovery import OPERATOR, Obstacle, Probation
-from sglang_kevlar.reform.policy import HEALTHY_AFTER_S
+from sglang_kevlar.rank_reuse.policy import HEALTHY_AFTER_S
 
 #: the signal that asks the first rank to end the loops of all ranks in the same step
 STOP_LOOPS = signal.SIGRTMIN + 8

@@ -10,7 +10,7 @@ from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
 
-from sglang_kevlar.reform.canary import MAX_NOISE, MIN_TOLERANCE, Canary, Reference, difference  # noqa: E402
+from sglang_kevlar.rank_reuse.canary import MAX_NOISE, MIN_TOLERANCE, Canary, Reference, difference  # noqa: E402
 from sglang_kevlar.worker.self_check import NoGainError  # noqa: E402
 
 FIRST = [{5: -1.0, 6: -1.05}, {7: -0.5, 8: -2.0}]

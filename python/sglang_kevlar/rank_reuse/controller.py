@@ -1,7 +1,7 @@
 """The life cycle of a group whose ranks may outlive an epoch, and take part in the next one.
 
-`reform.reset_policy` and `reform.policy` decide which ranks may. This class asks ranks to leave, holds those that have
-left, and keeps spares.
+`rank_reuse.reset_policy` and `rank_reuse.policy` decide which ranks may. This class asks ranks to leave, holds
+those that have left, and keeps spares.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import msgspec
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.core.group_messages import GroupFormed
 from sglang_kevlar.core.recovery import OFF, Obstacle, Obstacles, Probation
-from sglang_kevlar.reform.policy import (
+from sglang_kevlar.rank_reuse.policy import (
     CRASH_VISIBLE_S,
     HEALTHY_AFTER_S,
     LEAVE_RETRY_INTERVAL_S,
     LEAVE_TIMEOUT_S,
     Reforming,
 )
-from sglang_kevlar.reform.reset_policy import IDLE_TIMEOUT_S, READY_TIMEOUT_S, RankReport, Resetting
+from sglang_kevlar.rank_reuse.reset_policy import IDLE_TIMEOUT_S, READY_TIMEOUT_S, RankReport, Resetting
 from sglang_kevlar.runtime.supervisor.controller import STUCK_AFTER_S, EpochController, EpochEnd, MemberState
 
 #: the shortest backoff before a reset or a re-formed epoch

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import prometheus_client
 import sglang.srt.managers.scheduler as upstream
 
-from sglang_kevlar.reform import communicators
+from sglang_kevlar.rank_reuse import communicators
 
 if TYPE_CHECKING:
     from sglang_kevlar.worker.scheduler import KevlarScheduler

@@ -18,8 +18,8 @@ from sglang.srt.model_executor import model_runner
 from sglang.srt.runtime_context import SpawnRanks, publish, spawn_world_rank
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.reform import communicators
-from sglang_kevlar.reform.device_aborts import Group
+from sglang_kevlar.rank_reuse import communicators
+from sglang_kevlar.rank_reuse.device_aborts import Group
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.weights.messages import MAY_CHANGE_WEIGHTS
 from sglang_kevlar.weights.rank import cache_daemon

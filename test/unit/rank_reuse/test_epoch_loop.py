@@ -7,7 +7,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from sglang_kevlar.reform.epoch_loop import EpochLoop
+from sglang_kevlar.rank_reuse.epoch_loop import EpochLoop
 
 STATE = []
 

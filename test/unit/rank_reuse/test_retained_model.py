@@ -17,7 +17,7 @@ from sglang.srt.distributed import bootstrap  # noqa: E402
 from sglang.srt.environ import envs  # noqa: E402
 from sglang.srt.model_executor import model_runner  # noqa: E402
 
-from sglang_kevlar.reform import communicators, retained_model  # noqa: E402
+from sglang_kevlar.rank_reuse import communicators, retained_model  # noqa: E402
 from sglang_kevlar.weights.messages import FetchWeightsReq  # noqa: E402
 
 GB = 1 << 30

@@ -16,8 +16,8 @@ from sglang_kevlar.core.batch_sizes import BatchRecord
 from sglang_kevlar.core.circuit_breaker import LONGEST
 from sglang_kevlar.core.evidence import FailureFacts, Verdict
 from sglang_kevlar.core.recovery import PROBATION_S, Obstacle
-from sglang_kevlar.reform.controller import ReformingGroup
-from sglang_kevlar.reform.reset_policy import IDLE_TIMEOUT_S, MAX_LOAD_RESETS, READY_TIMEOUT_S, RankReport
+from sglang_kevlar.rank_reuse.controller import ReformingGroup
+from sglang_kevlar.rank_reuse.reset_policy import IDLE_TIMEOUT_S, MAX_LOAD_RESETS, READY_TIMEOUT_S, RankReport
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 RANKS = ("rank0", "rank1")

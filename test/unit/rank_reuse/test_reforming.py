@@ -1,9 +1,9 @@
-"""Which ranks outlive an epoch (`reform.policy`), for how long, and what is logged. The rules:
+"""Which ranks outlive an epoch (`rank_reuse.policy`), for how long, and what is logged. The rules:
 test/sim/test_reform_sim.py."""
 
 from __future__ import annotations
 
-from sglang_kevlar.reform.policy import Reforming
+from sglang_kevlar.rank_reuse.policy import Reforming
 
 
 def survivors(rules: Reforming, now: float) -> frozenset[str]:

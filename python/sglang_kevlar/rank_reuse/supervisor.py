@@ -5,9 +5,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 
-from sglang_kevlar.reform.controller import ReformingGroup
-from sglang_kevlar.reform.policy import IN_PLACE, LEAVE
-from sglang_kevlar.reform.reset_policy import STOP_LOOPS
+from sglang_kevlar.rank_reuse.controller import ReformingGroup
+from sglang_kevlar.rank_reuse.policy import IN_PLACE, LEAVE
+from sglang_kevlar.rank_reuse.reset_policy import STOP_LOOPS
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 from sglang_kevlar.runtime.supervisor.main import Supervisor
 from sglang_kevlar.runtime.supervisor.member import Member

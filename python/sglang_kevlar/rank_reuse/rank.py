@@ -1,7 +1,7 @@
 """The loop of a rank that may serve several epochs, one after the other.
 
-Two plugins can end the scheduler's loop without ending the process. `reform.reset_plugin` keeps the scheduler for the
-next epoch. `reform.reform_plugin` frees it, and keeps only the weights. If neither applies, the process exits.
+Two plugins can end the scheduler's loop without ending the process. `rank_reuse.reset_plugin` keeps the scheduler for
+the next epoch. `rank_reuse.reform_plugin` frees it, and keeps only the weights. If neither applies, the process exits.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from sglang_kevlar.runtime.bootstrap import Incarnation
 from sglang_kevlar.worker.rank import EpochFeatures, MakeFeatures, Rank
 
 if TYPE_CHECKING:
-    from sglang_kevlar.reform.reform_plugin import ReformPlugin
-    from sglang_kevlar.reform.reset_plugin import ResetPlugin
+    from sglang_kevlar.rank_reuse.reform_plugin import ReformPlugin
+    from sglang_kevlar.rank_reuse.reset_plugin import ResetPlugin
     from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 logger = logging.getLogger(__name__)
@@ -57,13 +57,13 @@ def serve(rank: Rank, make_features: MakeFeatures, may_reform: bool) -> bool:
 def _reset_plugin(rank: Rank) -> ResetPlugin | None:
     if rank.membership.plan.why_no_reset:
         return None
-    from sglang_kevlar.reform.reset_plugin import ResetPlugin
+    from sglang_kevlar.rank_reuse.reset_plugin import ResetPlugin
 
     return ResetPlugin(rank.number)
 
 
 def _reform_plugin(rank: Rank) -> ReformPlugin | None:
-    from sglang_kevlar.reform.reform_plugin import ReformPlugin, why_no_reform
+    from sglang_kevlar.rank_reuse.reform_plugin import ReformPlugin, why_no_reform
 
     if (reason := why_no_reform(rank)) is not None:
         logger.info("Re-forming is off, so all ranks of the group restart when one crashes: %s", reason)

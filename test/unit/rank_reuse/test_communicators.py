@@ -16,7 +16,7 @@ import torch.distributed as dist  # noqa: E402
 from sglang.srt.distributed import parallel_state  # noqa: E402
 from sglang.srt.distributed.parallel_state import GroupCoordinator  # noqa: E402
 
-from sglang_kevlar.reform import communicators  # noqa: E402
+from sglang_kevlar.rank_reuse import communicators  # noqa: E402
 
 #: attributes that only collective operations read, or that only other vendors' devices have
 FOR_OPERATIONS = {

@@ -21,8 +21,8 @@ torchvision_shim.install()
 
 import torch  # noqa: E402
 
-from sglang_kevlar.reform import device_aborts  # noqa: E402
-from sglang_kevlar.reform.device_aborts import (  # noqa: E402
+from sglang_kevlar.rank_reuse import device_aborts  # noqa: E402
+from sglang_kevlar.rank_reuse.device_aborts import (  # noqa: E402
     DeviceAborts,
     Group,
     Rescue,

@@ -20,7 +20,7 @@ from sglang.srt.distributed import bootstrap, parallel_state
 from sglang.srt.distributed.parallel_state import GroupCoordinator
 from sglang.srt.runtime_context import reset_context
 
-from sglang_kevlar.reform.device_aborts import DeviceAborts, Group
+from sglang_kevlar.rank_reuse.device_aborts import DeviceAborts, Group
 
 #: how long NCCL has to abort its communicators, once all CUDA graphs that contain them are freed
 ABORT_TIMEOUT_S = 8.0

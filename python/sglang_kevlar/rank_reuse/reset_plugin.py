@@ -1,4 +1,4 @@
-"""A rank's part in a reset (`reform.reset_policy`): it leaves its loop, and constructs its scheduler again.
+"""A rank's part in a reset (`rank_reuse.reset_policy`): it leaves its loop, and constructs its scheduler again.
 
 Requests return from the journal, and their KV from the store. If the rank has any doubt, it tells the supervisor why,
 and its exception takes the course that it would take without this plugin.
@@ -24,8 +24,8 @@ from sglang_kevlar.core.causes import ErrorKind, is_gpu_error, is_out_of_memory,
 from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.feature_switches import DISTRUSTED
 from sglang_kevlar.core.recovery import RESET, Obstacle
-from sglang_kevlar.reform.canary import Canary
-from sglang_kevlar.reform.reset_policy import STOP_LOOPS, RankReport
+from sglang_kevlar.rank_reuse.canary import Canary
+from sglang_kevlar.rank_reuse.reset_policy import STOP_LOOPS, RankReport
 from sglang_kevlar.runtime.bootstrap import Incarnation, describe
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.v1_0.reset import KeptParts, is_in_layers, leaves_unknown_state
