@@ -29,9 +29,9 @@ from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.queue_report import LAST_NEW_TOKEN_RATIO, RankReport
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.router.workers.monitor import FULL_KV_SHARE, POLL_INTERVAL_S
 from sglang_kevlar.router.workers.queue_signs import QueueSigns, Watch
 from sglang_kevlar.router.workers.silence import RankLoad
-from sglang_kevlar.router.workers.source import FULL_KV_SHARE, POLL_INTERVAL_S
 from sglang_kevlar.worker.queue_reporter import REPORT_INTERVAL_S
 
 #: what clients give as ``max_new_tokens``

@@ -19,7 +19,7 @@ from typing import Any
 from aiohttp import web
 
 from sglang_kevlar.core.fleet import NO_REPLICA_FIELD
-from sglang_kevlar.router.workers.source import PROBE_RID_PREFIX
+from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
 
 VOCABULARY = 200
 #: the code point to which `Letters` decodes token 0

@@ -23,7 +23,7 @@ from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.relay.standalone.app import application
 from sglang_kevlar.router.relay.standalone.flags import HttpArgs, Settings
 from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
-from sglang_kevlar.router.workers.source import PROBE_RID_PREFIX
+from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
 
 MODE, REASON, UNPROTECTED = "x-kevlar-mode", "x-kevlar-relay-reason", "x-kevlar-unprotected"
 INFO = {"model_path": "m", "version": "1.0.1", "max_total_num_tokens": 1 << 20, "incremental_streaming_output": True}

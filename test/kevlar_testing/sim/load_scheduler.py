@@ -13,9 +13,9 @@ from kevlar_testing.fakes.frontend_fakes import AbortReq, FakeChannel, Tokenized
 from sglang_cpu.pacing import Pace
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.core.step_times import StepCounters
+from sglang_kevlar.router.workers.monitor import FULL_KV_SHARE, POLL_INTERVAL_S
 from sglang_kevlar.router.workers.queue_signs import QueueSigns, Watch
 from sglang_kevlar.router.workers.silence import RankLoad
-from sglang_kevlar.router.workers.source import FULL_KV_SHARE, POLL_INTERVAL_S
 from sglang_kevlar.worker.messages import StartedReqOutput, resume_of
 from sglang_kevlar.worker.queue_reporter import QueueReporter
 

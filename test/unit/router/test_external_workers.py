@@ -21,7 +21,7 @@ from sglang_kevlar.core.faults import Fault, FaultKind, Step
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.router.token_mode.resume import channel
 from sglang_kevlar.router.token_mode.resume.wire_ids import WireIds
-from sglang_kevlar.router.workers import source, table, tls
+from sglang_kevlar.router.workers import monitor, table, tls
 from sglang_kevlar.router.workers.client_request import ClientRequest
 from sglang_kevlar.router.workers.http import ServerConnection
 from sglang_kevlar.router.workers.prefill_throttle import MAX_PREFILL_TOKENS, PrefillThrottle
@@ -163,7 +163,7 @@ def test_queued_prompts_do_not_hide_a_hang(tmp_path, monkeypatch) -> None:
             await world.until(client.ended.is_set)
             assert right(client, 5)
 
-    monkeypatch.setattr(source, "PREFILL_BATCH_TOKENS", 0)
+    monkeypatch.setattr(monitor, "PREFILL_BATCH_TOKENS", 0)
     play(script, tmp_path, hang_timeout=HANG_TIMEOUT_S, hang_per_ktoken=10.0)
 
 

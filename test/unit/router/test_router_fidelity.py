@@ -11,7 +11,7 @@ from kevlar_testing.fakes.frontend_fakes import AbortReq
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.router.shared.worker_meta import WorkerMeta
 from sglang_kevlar.router.token_mode.resume.wire_ids import HOLD_S, WireIds
-from sglang_kevlar.router.workers import source
+from sglang_kevlar.router.workers import health, monitor
 
 pytestmark = pytest.mark.gate
 
@@ -131,8 +131,8 @@ def test_502_from_a_proxy_is_retried_on_another_worker(tmp_path) -> None:
 
 @pytest.mark.parametrize("hold_timeout", [600.0, 1.0])
 def test_paused_worker_is_not_declared_hung_until_the_hold_timeout(tmp_path, monkeypatch, hold_timeout) -> None:
-    monkeypatch.setattr(source, "POLL_INTERVAL_S", 0.5)
-    monkeypatch.setattr(source, "PAUSE_PROBE_S", 0.5)
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 0.5)
+    monkeypatch.setattr(health, "PAUSE_PROBE_S", 0.5)
 
     async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)

@@ -21,7 +21,7 @@ from kevlar_testing.fakes.relay_world import Router, eventually, router
 from sglang_kevlar.core import faults
 from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.router.relay import attempt
-from sglang_kevlar.router.workers import known_answers, source, worker_channel
+from sglang_kevlar.router.workers import health, known_answers, monitor, source, worker_channel
 from sglang_kevlar.router.workers.faults import QUEUE_MESSAGES
 from sglang_kevlar.router.workers.server_info import facts_of
 
@@ -109,15 +109,16 @@ RIGHT = Result(True, 200)
 
 @pytest.fixture(params=["relay", "token"])
 def fleet(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
-    monkeypatch.setattr(source, "POLL_INTERVAL_S", 0.05)
-    monkeypatch.setattr(source, "FAST_POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(source, "EPOCH_CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(monitor, "FAST_POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(attempt, "PRESUMED_PREFILL_S", 0.1)
     monkeypatch.setattr(worker_channel, "READINESS_TIMEOUT_S", 0.5)
 
     @asynccontextmanager
     async def start(count: int = 2, info: dict[str, Any] | None = None, **flags: Any) -> AsyncIterator[Fleet]:
         # A poll that times out makes a healthy worker suspect, which changes the routing.
-        monkeypatch.setattr(source, "POLL_TIMEOUT_S", 0.2 if "lease" in flags else FLAGS["lease"])
+        monkeypatch.setattr(monitor, "POLL_TIMEOUT_S", 0.2 if "lease" in flags else FLAGS["lease"])
         async with AsyncExitStack() as stack:
             workers = [await StandIn(info=info or {}).start() for _ in range(count)]
             for worker in workers:
@@ -286,16 +287,16 @@ async def test_poison_request_crashes_two_workers_that_linger(fleet, monkeypatch
 @pytest.mark.parametrize(("outage", "streams"), [("silent", 0), ("paused", 0), ("paused", 1)])
 async def test_outage_of_all_workers_is_blamed_on_no_request(fleet, monkeypatch, outage: str, streams: int) -> None:
     """The request's worker is lost first. The other one is lost after the request has moved there."""
-    poll_until_lost, may_be_lost = source.ExternalWorkers._poll_until_lost, [asyncio.Event(), asyncio.Event()]
+    poll_until_lost, may_be_lost = monitor.WorkerMonitor.poll_until_lost, [asyncio.Event(), asyncio.Event()]
 
-    async def lose_in_order(workers: source.ExternalWorkers, worker: Any) -> Any:
-        loss = await poll_until_lost(workers, worker)
-        workers.act(workers.table.suspect(worker, loss.cause))  # slow polls may find the loss before any suspicion
-        await may_be_lost[worker.id].wait()
+    async def lose_in_order(polls: monitor.WorkerMonitor) -> Any:
+        loss = await poll_until_lost(polls)
+        polls._on_suspicion(loss.cause)  # slow polls may find the loss before any suspicion
+        await may_be_lost[polls.channel.group].wait()
         return loss
 
-    monkeypatch.setattr(source.ExternalWorkers, "_poll_until_lost", lose_in_order)
-    monkeypatch.setattr(source, "PAUSE_PROBE_S", 0.3)
+    monkeypatch.setattr(monitor.WorkerMonitor, "poll_until_lost", lose_in_order)
+    monkeypatch.setattr(health, "PAUSE_PROBE_S", 0.3)
     limit = SHORT_LEASE if outage == "silent" else SHORT_HANG
     async with fleet(hold_timeout=0.0, max_redirects=1, restart_backoff=0.01, **limit) as ours:
         dispatcher, known = ours.failover.dispatcher, ours.failover.worker_groups.known
@@ -355,7 +356,7 @@ async def test_only_the_streams_of_a_dead_dp_rank_migrate(fleet, dp_aware: bool)
 @pytest.mark.slow
 @pytest.mark.parametrize("why", ["retracted", "paused", "unstreamed"])
 async def test_request_that_waits_for_a_reason_stays(fleet, why: str, monkeypatch) -> None:
-    monkeypatch.setattr(source, "PAUSE_PROBE_S", 0.1)
+    monkeypatch.setattr(health, "PAUSE_PROBE_S", 0.1)
     async with fleet(1, **SHORT_HANG) as ours:
         (worker,) = ours.workers
         results = [await ours.begin(why != "unstreamed", tokens=5000) for _ in range(2)]
@@ -369,8 +370,9 @@ async def test_request_that_waits_for_a_reason_stays(fleet, why: str, monkeypatc
 
 
 async def test_requests_leave_a_server_without_a_replica_which_returns_with_its_replica(fleet, monkeypatch) -> None:
-    monkeypatch.setattr(source, "NO_REPLICA_GRACE_S", 0.1)
+    monkeypatch.setattr(monitor, "NO_REPLICA_GRACE_S", 0.1)
     monkeypatch.setattr(source, "PROBE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(health, "PROBE_INTERVAL_S", 0.01)
     async with fleet() as ours:
         result = await ours.begin()
         ours.workers[0].lose_replica()
@@ -381,7 +383,7 @@ async def test_requests_leave_a_server_without_a_replica_which_returns_with_its_
 
 
 async def test_only_a_stream_that_the_router_cannot_resume_waits_for_its_servers_replica(fleet, monkeypatch) -> None:
-    monkeypatch.setattr(source, "NO_REPLICA_GRACE_S", 0.1)
+    monkeypatch.setattr(monitor, "NO_REPLICA_GRACE_S", 0.1)
     async with fleet() as ours:
         stays, _, leaves = [await ours.begin(tokens=150) for _ in range(3)]
         ours.workers[0].lose_replica()
@@ -404,7 +406,7 @@ async def test_a_hang_of_the_only_server_is_left_to_it_if_it_runs_sglang_kevlar(
 
 @pytest.mark.parametrize("first_back", [0, 1])
 async def test_requests_stay_with_their_kv_while_no_other_server_has_a_replica(fleet, monkeypatch, first_back) -> None:
-    monkeypatch.setattr(source, "NO_REPLICA_GRACE_S", 0.1)
+    monkeypatch.setattr(monitor, "NO_REPLICA_GRACE_S", 0.1)
     async with fleet(hang_timeout=0.2) as ours:
         ours.workers[1].lose_replica()
         await eventually(lambda: ours.failovers == ["report"])

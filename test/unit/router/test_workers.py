@@ -76,7 +76,7 @@ def test_hundreds_of_registrations_leak_no_state(tmp_path) -> None:
                 assert client.tokens == answer([i, 7], 5)
         await world.serving(3)
         plain = world.groups.plain
-        assert world.groups.ids() == [0, 1, 2] and len(plain._tasks) == len(plain._states) == 3
+        assert world.groups.ids() == [0, 1, 2] and len(plain._tasks) == len(plain._monitors) == 3
         assert len(actor.groups.channels) == len(actor.groups.router._loads) == 3
         assert not actor.outages.last and not actor.drainer._tried
         await world.until(lambda: len(actor._tasks) == 3)  # one receive task for each worker

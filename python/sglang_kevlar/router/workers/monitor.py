@@ -1,0 +1,256 @@
+"""Polls one epoch of an external worker, and says when the worker is suspect or lost.
+
+A cheap request every second shows that its HTTP server responds. The tokens of its requests show that its scheduler
+makes progress (`silence`).
+
+A worker that runs SGLang-Kevlar outlives its replicas, and says in ``/ready`` that it has none. It is then lost as soon
+as another worker serves. Until then its requests stay, because it has their KV. A request that the router cannot resume
+stays in any case, and keeps the epoch from ending.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+
+import msgspec
+
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.dp_rank_choice import DpRankChoice
+from sglang_kevlar.core.drain import Drainer
+from sglang_kevlar.core.evidence import FailureFacts
+from sglang_kevlar.core.failure_detection import Loss
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.step_times import hardware_name
+from sglang_kevlar.router.workers import health
+from sglang_kevlar.router.workers.addresses import is_unreachable
+from sglang_kevlar.router.workers.http import WorkerHttp
+from sglang_kevlar.router.workers.server_info import ServerFacts
+from sglang_kevlar.router.workers.silence import MAX_POLL_GAP_S, WorkerPoll, WorkerSilence
+from sglang_kevlar.router.workers.table import ExternalWorker
+from sglang_kevlar.router.workers.worker_channel import WorkerChannel
+
+#: Beyond this share of its KV cache in use, a worker may keep the next request waiting although its queue is empty.
+#: SGLang reserves the rest for the tokens that running requests will generate.
+FULL_KV_SHARE = 0.6
+
+#: Interval between two polls of a responsive worker.
+POLL_INTERVAL_S = 1.0
+#: Interval between two polls of an unresponsive worker.
+FAST_POLL_INTERVAL_S = 0.1
+#: A worker that takes longer to respond to a poll is suspect.
+POLL_TIMEOUT_S = 1.0
+#: Prompt tokens that a worker prefills in one batch (SGLang's --max-prefill-tokens).
+PREFILL_BATCH_TOKENS = 16_384
+#: SGLang tokenizes a prompt on its event loop, before it checks the length. This is added to --lease for each million
+#: estimated tokens that were just sent, and is about four times what a fast tokenizer takes.
+ENCODE_S_PER_MTOKEN = 25.0
+#: A prompt counts as just sent until the worker has answered so many polls.
+ENCODE_POLLS = 3
+#: A worker that runs SGLang-Kevlar is lost when it has had no replica for this long. A warm standby takes less. It
+#: exceeds `POLL_INTERVAL_S`, so that workers which fail together are not given each other's requests.
+NO_REPLICA_GRACE_S = 1.5
+#: Names of the same route, newest first.
+_LIVENESS_PATHS = ("/model_info", "/get_model_info")
+
+
+class WorkerMonitor:
+    def __init__(
+        self,
+        args: KevlarArgs,
+        worker: ExternalWorker,
+        facts: ServerFacts,
+        http: WorkerHttp,
+        on_suspicion: Callable[[str], None],
+        drainer: Callable[[], Drainer | None],
+    ) -> None:
+        """``on_suspicion``: gets the reason why the worker should get no new requests, or an empty string.
+        ``drainer``: returns that of the failover core, if there is a core yet.
+        """
+        self._args = args
+        self._worker = worker
+        self._on_suspicion = on_suspicion
+        self._drainer = drainer
+        self.facts = facts
+        self.http = http
+        self.silence = WorkerSilence(args)
+        #: Chooses each request's DP rank; None leaves that to the worker.
+        self.ranks = DpRankChoice(facts.ranks, args) if args.dp_aware and facts.ranks > 1 else None
+        self.channel: WorkerChannel | None = None
+        #: Why the worker should get no new requests; empty if it should.
+        self.unready = ""
+        #: Monotonic time since which generation is paused; None if it is not.
+        self.paused_since: float | None = None
+        #: Whether the worker says that it has no replica.
+        self.lacks_replica = False
+        #: Asks the worker for a token while `WorkerSilence.needs_probe`.
+        self.probe: asyncio.Task[None] | None = None
+        self.passed_probes = 0
+
+    async def is_alive(self, lifecycle: GroupLifecycle) -> bool:
+        """Whether the worker is alive after a connection to it broke. Waits until it responds or its epoch ends."""
+        while lifecycle.is_ready:
+            with suppress(OSError):
+                if (await self.http.ask(*_LIVENESS_PATHS, seconds=POLL_TIMEOUT_S))[0] < 500:
+                    break
+            await asyncio.sleep(FAST_POLL_INTERVAL_S)
+        return lifecycle.is_ready
+
+    async def poll_until_lost(self) -> Loss:
+        """Poll the worker. Returns when its HTTP server has been silent for --lease, or its scheduler hangs."""
+        polled_at = first_unanswered_at = clock.monotonic()
+        silent_for, tokens = 0.0, 0
+        #: `WorkerChannel.tokens_to_encode` at the last polls that the worker answered
+        encoded = deque([0], maxlen=ENCODE_POLLS)
+        while True:
+            await asyncio.sleep(FAST_POLL_INTERVAL_S if silent_for else POLL_INTERVAL_S)
+            channel = self.channel
+            if not silent_for:
+                first_unanswered_at = clock.monotonic()
+            waiting, to_encode = (len(channel.on_next_answer), channel.tokens_to_encode) if channel else (0, 0)
+            silent = await self._why_silent()
+            poll, now = await self._poll(responds=not silent), clock.monotonic()
+            # Only time during which we polled counts, and a worker that generates tokens is alive however slow it is.
+            elapsed, polled_at = min(now - polled_at, MAX_POLL_GAP_S), now
+            silent_for = silent_for + elapsed if silent and poll.tokens == tokens else 0.0
+            if poll.tokens != tokens:
+                self.paused_since = None
+            if self._may_be_silent(now):
+                self.silence = WorkerSilence(self._args)
+            tokens = poll.tokens
+            just_sent = channel.tokens_to_encode - encoded[0] if channel else 0
+            if silent_for >= self._args.lease + ENCODE_S_PER_MTOKEN * just_sent / 1e6:
+                facts = FailureFacts(is_from_outside=await is_unreachable(self.http))
+                return Loss("hang", silent, now - silent_for, first_unanswered_at, facts)
+            if not silent and channel is not None:
+                encoded.append(to_encode)
+                for callback in channel.on_next_answer[:waiting]:
+                    callback()
+                del channel.on_next_answer[:waiting]
+                if (loss := self._judge_scheduler(channel, poll, now)) is not None:
+                    return loss
+            self._on_suspicion(silent or self.silence.suspicion or self.unready)
+
+    def _may_be_silent(self, now: float) -> bool:
+        """Whether a lack of tokens is no reason to take the worker's requests away."""
+        is_paused = self.paused_since is not None and now - self.paused_since < self._args.hold_timeout
+        # SGLang-Kevlar detects its own hangs, and its --hold-timeout bounds the wait for its replica.
+        recovers_by_itself = self.lacks_replica or (self.facts.is_kevlar and not self._another_serves())
+        return is_paused or recovers_by_itself
+
+    async def poll_readiness(self) -> Loss:
+        """Follow the worker's ``/ready``. Returns when the worker has no replica, and others take its requests."""
+        interval_s = POLL_INTERVAL_S
+        while True:
+            await asyncio.sleep(interval_s)
+            interval_s = POLL_INTERVAL_S
+            try:
+                status, lost_for_s = await health.readiness(self.http, POLL_TIMEOUT_S)
+            except OSError:
+                continue
+            self.lacks_replica = lost_for_s is not None
+            if lost_for_s is None:
+                await self._explain_readiness(status)
+                continue
+            self.unready = f"{self.http.url} has no replica"
+            if lost_for_s < NO_REPLICA_GRACE_S:
+                interval_s = min(POLL_INTERVAL_S, max(FAST_POLL_INTERVAL_S, NO_REPLICA_GRACE_S - lost_for_s))
+            elif self._another_serves() and not await self._keeps_requests(self.unready):
+                return Loss("report", self.unready, clock.monotonic() - lost_for_s)
+            self._on_suspicion(self.unready)
+
+    def _another_serves(self) -> bool:
+        """The other may also be a worker group of the frontend's own."""
+        drainer = self._drainer()
+        loads = () if drainer is None else drainer.groups.router.groups.values()
+        others = (load.lifecycle for load in loads if load.lifecycle.known is not self._worker)
+        return any(not other.suspicions and other.known.worker_type != "prefill" for other in others)
+
+    async def _keeps_requests(self, cause: str) -> bool:
+        drainer = self._drainer()
+        return drainer is not None and await drainer.spare_unresumable(self._worker.lifecycle, cause)
+
+    async def _why_silent(self) -> str:
+        """Empty if the worker's HTTP server responds. The response also updates the worker's weight version."""
+        try:
+            status, model_info = await self.http.ask(*_LIVENESS_PATHS, seconds=POLL_TIMEOUT_S)
+        except OSError as error:
+            return f"{self.http.url} does not respond: {type(error).__name__} {error}"
+        if status >= 500:
+            return f"{self.http.url} returned status {status}"
+        if isinstance(model_info, dict) and isinstance(version := model_info.get("weight_version"), str):
+            self._worker.lifecycle.weight_version = version
+        return ""
+
+    def _judge_scheduler(self, channel: WorkerChannel, poll: WorkerPoll, now: float) -> Loss | None:
+        """Act on what a poll shows of the worker's scheduler. Returns the loss if the scheduler hangs."""
+        loss, silent_requests = self.silence.look(poll, now)
+        if loss is not None:
+            certain_since = loss.certain_since if self.paused_since is None else self.paused_since
+            return Loss(loss.kind, f"{self.http.url}: {loss.cause}", loss.since, certain_since)
+        channel.report_silent(silent_requests)
+        if not self.silence.needs_probe:
+            self.stop_probe()
+        elif self.probe is None or self.probe.done():
+            self.probe = asyncio.ensure_future(self._probe_for_token(channel))
+        return None
+
+    async def _poll(self, responds: bool) -> WorkerPoll:
+        channel = self.channel
+        if channel is None:
+            return WorkerPoll(requests=0, tokens=0, prompts=0)
+        lifecycle = channel.lifecycle
+        mine = channel.running
+        if responds:
+            try:
+                _, content = await channel.http.ask("/v1/loads?include=core", seconds=POLL_TIMEOUT_S)
+                channel.set_loads(content["loads"])
+                device = content.get("accelerator") or channel.place.host
+                lifecycle.hardware = lifecycle.hardware or hardware_name(device, channel.server.info)
+            except (OSError, LookupError, TypeError, msgspec.ValidationError):
+                channel.set_loads([])  # older releases lack this route, or ask the scheduler
+        lifecycle.is_kv_full = any(load.token_usage > FULL_KV_SHARE for load in channel.loads)
+        channel.report_queues(max(mine, channel.running))
+        waiting = sum(load.prefill_backlog for load in channel.loads)
+        # A prompt yields a token as soon as it is prefilled, however many are queued behind it. The lengths of other
+        # clients' prompts are unknown.
+        longest = max(channel.prompt_tokens.values(), default=0)
+        if lifecycle.foreign_requests:
+            longest = channel.server.info.get("max_req_input_len") or waiting
+        prompts = min(max(waiting, sum(channel.prompt_tokens.values())), longest + PREFILL_BATCH_TOKENS)
+        return WorkerPoll(
+            channel.running - len(channel.paused),
+            channel.tokens,
+            prompts,
+            channel.loads,
+            channel.watched(),
+            self.passed_probes,
+        )
+
+    async def _probe_for_token(self, channel: WorkerChannel) -> None:
+        # Without a load report, nothing would show that the probe is only queued.
+        with channel.probing():
+            check = health.generates_tokens(self.http, self.facts) if channel.loads else health.is_healthy(self.http)
+            if await check:
+                self.passed_probes += 1
+
+    def stop_probe(self) -> None:
+        if self.probe is not None:
+            self.probe.cancel()
+            self.probe = None
+
+    async def _explain_readiness(self, status: int) -> None:
+        """Detect a pause, or a graceful shutdown, in which SGLang waits to become idle but still accepts new requests.
+
+        ``status``: of ``/ready``. SGLang also reports itself unready after a single failed health check, and only
+        another health check clears that.
+        """
+        if status == 503 and self.paused_since is None and await health.is_paused(self.http):
+            self.paused_since, self.unready = clock.monotonic(), f"{self.http.url} is paused"
+        if status != 503 or await health.is_healthy(self.http):
+            self.paused_since, self.unready = None, ""
+        elif self.paused_since is None:
+            self.unready = f"{self.http.url} is warming up, is shutting down, or fails its health check"
