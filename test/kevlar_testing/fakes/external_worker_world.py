@@ -152,6 +152,8 @@ class ExternalWorkerWorld(ResponseSink):
         self, rid: str, prompt: Sequence[int], count: int = 50, group: int | None = None, **sampling: Any
     ) -> Client:
         fields = {name: sampling.pop(name) for name in _FIELDS if name in sampling}
+        if (adapter := sampling.pop("adapter", None)) is not None:  # in a router, an adapter's name is its id
+            fields |= {"lora_id": adapter, "lora_name": adapter}
         params = SamplingParams(**{"max_new_tokens": count, "temperature": 0, "ignore_eos": True, **sampling})
         params.normalize(Letters())
         message: TokenizedGenerateReqInput = tokenized(rid, list(prompt), sampling_params=params, **fields)

@@ -74,6 +74,7 @@ class Room:
 
 
 _ROOMS: dict[int, Room] = collections.defaultdict(Room)
+_STARTS = itertools.count(1)
 
 
 def _abort_connections(runner: web.AppRunner) -> None:
@@ -114,6 +115,11 @@ class StandIn:
         self._info |= {"enable_deterministic_inference": True, **info}
         if worker_type:
             self._info |= {"disaggregation_mode": worker_type, "disaggregation_bootstrap_port": 8998}
+        #: What was set at run time, and what a restart loses: fields of ``/model_info``, and the adapters' names.
+        self.updates: dict[str, str] = {}
+        self.adapters: set[str] = set()
+        #: those of `adapters` that are not listed, and are loaded again for a request (``_resolve_lora_path``)
+        self.evicted: set[str] = set()
         #: whether KV transfers to this server stall
         self.unreached = False
         #: bodies of all requests to /generate, the tokens that were computed for prompts, and the ids that were aborted
@@ -166,11 +172,14 @@ class StandIn:
         return f"http{'s' * bool(self._secure)}://{self._host}:{self.port}"
 
     async def start(self) -> StandIn:
+        self.updates, self.adapters = {}, set()
+        self._info["startup_time"] = {"scheduler_e2e": next(_STARTS)}
         app = web.Application(client_max_size=1 << 26, middlewares=[self._guard])
         app.add_routes(
             [
                 web.get("/server_info", self._say(lambda: self._info)),
-                web.get("/model_info", self._say(lambda: {"model_path": "m"})),
+                web.get("/model_info", self._say(self._model_info)),
+                web.get("/v1/models", self._say(self._models)),
                 web.get("/v1/loads", self._say(lambda: {"loads": [*map(self._load, range(self._ranks))]})),
                 web.get("/health_generate", self._makes_tokens),
                 web.get("/ready", self._is_ready),
@@ -214,6 +223,17 @@ class StandIn:
             return web.json_response({"error": "Unauthorized"}, status=401)
         response: web.StreamResponse = await handler(request)
         return response
+
+    def update_weights(self, model_path: str, version: str) -> None:
+        """``/update_weights_from_disk`` (``_update_model_path_info`` in managers/tokenizer_manager.py)."""
+        self.updates = {"model_path": model_path, "served_model_name": model_path, "weight_version": version}
+
+    def _model_info(self) -> dict[str, Any]:
+        names = ("model_path", "served_model_name", "tokenizer_path", "weight_version", "architectures")
+        return {name: self._info[name] for name in names if name in self._info} | self.updates
+
+    def _models(self) -> dict[str, Any]:
+        return {"data": [{"id": "m"}, *({"id": name, "parent": "m"} for name in self.adapters - self.evicted)]}
 
     def _load(self, rank: int) -> dict[str, Any]:
         """A scheduler renews its report's timestamp also while it is idle (``on_idle`` in managers/scheduler.py)."""
@@ -389,6 +409,11 @@ class StandIn:
             await asyncio.sleep(self.encode_s_per_character * len(body["text"]))
             self.silent = False
             return web.json_response({"error": {"message": "too long"}}, status=400)
+        if (adapter := body.get("lora_path")) and self._info.get("enable_lora") and adapter not in self.adapters:
+            error = {"error": {"message": f"Got LoRA adapter that has never been loaded: {adapter}", "code": 400}}
+            if not body.get("stream"):
+                return web.json_response(error, status=400)
+            return web.Response(text=f"data: {json.dumps(error)}\n\ndata: [DONE]\n\n", content_type="text/event-stream")
         prompt = body["input_ids"]
         if self.full:
             if not body.get("stream"):
@@ -419,7 +444,7 @@ class StandIn:
                     "prompt_tokens": len(prompt),
                     "completion_tokens": len(job.tokens),
                     "cached_tokens": cached,
-                    "weight_version": self._info.get("weight_version"),
+                    "weight_version": self._model_info().get("weight_version"),
                     **self.more_meta,
                 }
                 event = {"text": Letters().decode(shown), "output_ids": shown, "meta_info": meta}

@@ -143,12 +143,15 @@ class Balancer:
             stats.sendall(f"{command}\n".encode())
             return b"".join(iter(lambda: stats.recv(65_536), b"")).decode()
 
-    def _command(self) -> list[str]:
+    def _configuration(self) -> str:
         text = documented(self._kind, self._servers, f"{self._address}:{self.port}")
         if self._cut_when_down:
             text = text.replace("default-server", "default-server on-marked-down shutdown-sessions")
+        return text
+
+    def _command(self) -> list[str]:
         frame = _NGINX if self._kind == "nginx" else _HAPROXY
-        text = frame.format(directory=self._directory, documented=text)
+        text = frame.format(directory=self._directory, documented=self._configuration())
         configuration = self._directory / "configuration"
         configuration.write_text(text)
         if self._kind == "nginx":

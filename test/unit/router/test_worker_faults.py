@@ -6,18 +6,16 @@ Intervals are shorter than the real ones. `test/e2e/test_real_worker_faults.py` 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import json
-from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 
-from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld
-from kevlar_testing.fakes.mock_worker import StandIn, answer
-from kevlar_testing.fakes.relay_world import Router, eventually, router
+from kevlar_testing.fakes.mock_fleet import RIGHT, SHORT_HANG, SHORT_LEASE, fleets
+from kevlar_testing.fakes.mock_worker import StandIn
+from kevlar_testing.fakes.relay_world import Router, eventually
 from sglang_kevlar.core import faults
 from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.router.relay import attempt
@@ -27,9 +25,6 @@ from sglang_kevlar.router.workers.server_info import facts_of
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
-FLAGS = {"policy": "round_robin", "hang_timeout": 60.0, "hang_per_ktoken": 0.0, "lease": 60.0, "restart_backoff": 30.0}
-#: Only for tests of silence. On a busy machine, a poll of a healthy worker can take a few tenths of a second.
-SHORT_HANG, SHORT_LEASE = {"hang_timeout": 0.5}, {"lease": 0.6}
 #: ``FINISH_ABORT`` in SGLang's managers/schedule_batch.py, and ``_abort_on_queued_limit`` in managers/scheduler.py
 INTERNAL = {"type": "abort", "status_code": 500, "message": "NaN detected"}
 OUT_OF_MEMORY = {**INTERNAL, "message": "Out of memory even after retracting all other requests in the decode batch."}
@@ -43,97 +38,9 @@ streamed_or_not = pytest.mark.parametrize(
 )
 
 
-class Result(NamedTuple):
-    is_right: bool
-    #: of the error, or of the abort; 200 if there is none
-    status: int | None
-    message: str = ""
-
-
-class Fleet:
-    """Mock workers behind a router in one of the two modes."""
-
-    def __init__(self, workers: list[StandIn], front: ExternalWorkerWorld | Router) -> None:
-        self.workers, self._front = workers, front
-        self._numbers = itertools.count(1)
-        self.failover = front.core.failover if isinstance(front, Router) else front.actor
-
-    @property
-    def failovers(self) -> list[str]:
-        return [each["kind"] for each in self.failover._events.history()]
-
-    @property
-    def serving(self) -> list[int]:
-        return sorted(self.failover.groups.router.groups)
-
-    @property
-    def tries(self) -> list[int]:
-        return [len(worker.asked) for worker in self.workers]
-
-    def ask(self, stream: bool = True, tokens: int = 60, rid: str | None = None) -> asyncio.Future[Result]:
-        prompt = [next(self._numbers), 7]
-        ask = self._relayed if isinstance(self._front, Router) else self._parsed
-        return asyncio.ensure_future(asyncio.wait_for(ask(prompt, tokens, stream, rid), 20))
-
-    async def begin(self, stream: bool = True, **more: Any) -> asyncio.Future[Result]:
-        """`ask`, until the request has some tokens."""
-        known = {job for worker in self.workers for job in worker.jobs}
-        result = self.ask(stream, **more)
-        await eventually(lambda: any(job.tokens[5:] for each in self.workers for job in {*each.jobs} - known))
-        return result
-
-    async def _parsed(self, prompt: list[int], tokens: int, stream: bool, rid: str | None) -> Result:
-        self._front.client_rid = rid
-        whole = {} if stream else {"stream": False, "return_hidden_states": True}
-        client = self._front.ask(f"r{prompt[0]}", prompt, tokens, **whole)
-        await client.ended.wait()
-        return _result(client.tokens == answer(prompt, tokens), client.reason)
-
-    async def _relayed(self, prompt: list[int], tokens: int, stream: bool, rid: str | None) -> Result:
-        body = {"input_ids": prompt, "sampling_params": {"max_new_tokens": tokens, "temperature": 0}, "stream": stream}
-        response = await self._front.ask("/generate", body | ({"rid": rid} if rid else {}))
-        if response.status != 200:
-            return Result(False, response.status, response.body.decode())
-        last = json.loads(response.body.removesuffix(b"data: [DONE]\n\n").split(b"data: ")[-1])
-        if "error" in last:
-            return Result(False, last["error"]["code"], last["error"]["message"])
-        return _result(last["output_ids"] == answer(prompt, tokens), last["meta_info"]["finish_reason"])
-
-
-def _result(is_right: bool, reason: dict[str, Any]) -> Result:
-    return Result(is_right, reason.get("status_code", 200), reason.get("message", ""))
-
-
-RIGHT = Result(True, 200)
-
-
 @pytest.fixture(params=["relay", "token"])
 def fleet(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
-    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 0.05)
-    monkeypatch.setattr(source, "EPOCH_CHECK_INTERVAL_S", 0.05)
-    monkeypatch.setattr(monitor, "FAST_POLL_INTERVAL_S", 0.01)
-    monkeypatch.setattr(attempt, "PRESUMED_PREFILL_S", 0.1)
-    monkeypatch.setattr(worker_channel, "READINESS_TIMEOUT_S", 0.5)
-
-    @asynccontextmanager
-    async def start(count: int = 2, info: dict[str, Any] | None = None, **flags: Any) -> AsyncIterator[Fleet]:
-        # A poll that times out makes a healthy worker suspect, which changes the routing.
-        monkeypatch.setattr(monitor, "POLL_TIMEOUT_S", 0.2 if "lease" in flags else FLAGS["lease"])
-        async with AsyncExitStack() as stack:
-            workers = [await StandIn(info=info or {}).start() for _ in range(count)]
-            for worker in workers:
-                stack.push_async_callback(worker.die)
-            if request.param == "relay":
-                front = await stack.enter_async_context(router(*workers, **FLAGS | flags))
-            else:
-                front = ExternalWorkerWorld(workers, tmp_path, **FLAGS | flags)
-                front.groups.start()
-                for close in (front.groups.close, front.actor.close, asyncio.create_task(front.actor.run()).cancel):
-                    stack.callback(close)
-                await front.serving(count)
-            yield Fleet(workers, front)
-
-    return start
+    return fleets(request.param, tmp_path, monkeypatch)
 
 
 def set_on(name: str, value: Any) -> Callable[[StandIn], None]:
