@@ -27,7 +27,7 @@ from sglang.srt.distributed import parallel_state  # noqa: E402
 from sglang.srt.layers.sampler import Sampler  # noqa: E402
 
 from sglang_kevlar.rank_reuse import communicators, device_aborts  # noqa: E402
-from sglang_kevlar.rank_reuse.policy import LEAVE, LEAVE_TIMEOUT_S  # noqa: E402
+from sglang_kevlar.rank_reuse.reform_method import LEAVE, LEAVE_TIMEOUT_S  # noqa: E402
 from sglang_kevlar.runtime.supervisor.free_port import free_port  # noqa: E402
 
 TIMEOUT_S = 120.0

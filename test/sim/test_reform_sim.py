@@ -1,4 +1,4 @@
-"""The real `rank_reuse.controller` and `core.membership` over the processes of `reform_world`.
+"""The real controller, `rank_reuse.ladder` and `core.membership` over the processes of `reform_world`.
 
 Replay one run with ``python test/sim/campaign.py --world reform --seed N``.
 """
@@ -6,6 +6,7 @@ Replay one run with ``python test/sim/campaign.py --world reform --seed N``.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,11 +14,12 @@ from typing import Any
 import pytest
 
 from kevlar_testing.sim.reform_process import Process
-from kevlar_testing.sim.reform_world import Group, simulate
+from kevlar_testing.sim.reform_world import Group, World, simulate
 from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
 from sglang_kevlar.core.circuit_breaker import CircuitBreaker
-from sglang_kevlar.rank_reuse.controller import BlamedEnd
-from sglang_kevlar.rank_reuse.policy import LEAVE_RETRY_INTERVAL_S, Reforming
+from sglang_kevlar.rank_reuse.preloading import PreloadingProcesses
+from sglang_kevlar.rank_reuse.reform_method import LEAVE_RETRY_INTERVAL_S, Reform
+from sglang_kevlar.runtime.supervisor import controller
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 pytestmark = pytest.mark.gate
@@ -63,9 +65,9 @@ def caught(match: str, group_class: type[Group] = Group, **search: Any) -> None:
 
 def test_a_rank_that_never_leaves_is_noticed():
     class Patient(Group):
-        def _check_leavers(self, now: float) -> None:
-            self._leave_deadline = now + LEAVE_RETRY_INTERVAL_S
-            super()._check_leavers(now)
+        def _check_deadlines(self) -> None:
+            self.reform._leave_deadline = self.world.now + LEAVE_RETRY_INTERVAL_S
+            super()._check_deadlines()
 
     caught("does not serve again", Patient, first=14)
 
@@ -73,11 +75,11 @@ def test_a_rank_that_never_leaves_is_noticed():
 def test_an_epoch_that_begins_too_early_is_noticed():
     class Hasty(Group):
         def _start_at(self) -> float:
-            at = self._next_start if self._phase == "down" and not self._fork_server.importing else super()._start_at()
+            at = self._next_start if self.phase == "down" and not self.fork_server.importing else super()._start_at()
             return at if self._stop_deadline is None else super()._start_at()
 
         def _start(self) -> None:
-            self._members.clear()
+            self.members.clear()
             super()._start()
 
     caught("still in an epoch|nobody knows", Hasty)
@@ -85,29 +87,30 @@ def test_an_epoch_that_begins_too_early_is_noticed():
 
 def test_a_fence_that_kills_healthy_ranks_is_noticed():
     class Strict(Group):
-        def _end_epoch(self, end: EpochEnd) -> None:
-            super()._end_epoch(replace(end, guilty=list(self._members)) if "frontend" in end.cause else end)
+        def end_epoch(self, end: EpochEnd) -> None:
+            super().end_epoch(replace(end, guilty=list(self.members)) if "frontend" in end.cause else end)
 
     caught("another is not kept", Strict, first=17)
 
 
 def test_reusing_ranks_of_an_epoch_that_never_served_is_noticed(monkeypatch):
-    decide = Reforming.survivors
-    monkeypatch.setattr(
-        Reforming, "survivors", lambda self, served, planned, alive, now: decide(self, True, planned, alive, now)
-    )
-    caught("used again", Group)
+    monkeypatch.setattr(controller, "after_failed_start", lambda obstacles, cause: {**obstacles, "reform": None})
+    caught("used again")
 
 
-def test_a_start_without_a_deadline_is_noticed(monkeypatch):
-    monkeypatch.setattr(Reforming, "deadline", lambda self: float("inf"))
-    caught("a start takes too long|does not serve again", first=92)
+def test_a_start_without_a_deadline_is_noticed():
+    class Patient(Group):
+        def _start(self) -> None:
+            super()._start()
+            self._start_deadline = float("inf")
+
+    caught("a start takes too long|does not serve again", Patient, first=92)
 
 
 def test_endless_retries_of_a_failing_weight_preload_are_noticed(monkeypatch):
     class Stubborn(Group):
-        def _in_place(self, slot: str) -> bool:
-            return False
+        def new_member(self, slot: str, arguments: Sequence[str] = ()) -> Process:
+            return super().new_member(slot)
 
     caught("does not serve again|not loaded as they must be", Stubborn)
 
@@ -115,8 +118,8 @@ def test_endless_retries_of_a_failing_weight_preload_are_noticed(monkeypatch):
 def test_a_weight_preload_that_is_never_blamed_after_one_success_is_noticed():
     class Trusting(Group):
         def _start(self) -> None:
-            if self._reforming._loading.failures == 0 and self.world.readies:
-                self._reforming.suspect = False
+            if self.preloading.breaker.failures == 0 and self.world.readies:
+                self.preloading._is_suspect = False
             super()._start()
 
     caught("does not serve again|not loaded as they must be", Trusting)
@@ -124,24 +127,23 @@ def test_a_weight_preload_that_is_never_blamed_after_one_success_is_noticed():
 
 def test_an_untracked_process_is_noticed():
     class Forgetful(Group):
-        def _keep_member(self, member: Process) -> None:
-            super()._keep_member(member)
-            if member.name == "rank1":
-                self._left.pop("rank1", None)
+        def _on_status(self, member: Process, message: dict[str, object]) -> None:
+            super()._on_status(member, message)
+            self.reform.left.pop("rank1", None)
 
     caught("nobody knows", Forgetful)
 
 
 def test_a_spare_that_is_not_replaced_is_noticed(monkeypatch):
-    missing = Reforming.missing_spares
-    monkeypatch.setattr(Reforming, "missing_spares", lambda self, spares: missing(self, spares) if not spares else [])
+    missing = Reform._missing_spares
+    monkeypatch.setattr(Reform, "_missing_spares", lambda self: [] if self.spares else missing(self))
     caught("a spare is missing")
 
 
 def test_promoting_a_crashing_spare_is_noticed():
     class Hasty(Group):
         def _start_at(self) -> float:
-            busy = self._members or self._fork_server.importing or self._stop_deadline is not None
+            busy = self.members or self.fork_server.importing or self._stop_deadline is not None
             return float("inf") if busy else self._next_start
 
     caught(
@@ -154,70 +156,72 @@ def test_promoting_a_crashing_spare_is_noticed():
 
 def test_a_spare_that_survives_a_failed_start_is_noticed():
     class Lenient(Group):
-        def _end_epoch(self, end: EpochEnd) -> None:
-            spares, self._spares = self._spares, {}
-            super()._end_epoch(end)
-            self._spares = spares
+        def end_epoch(self, end: EpochEnd) -> None:
+            spared = {}
+            if self.phase != "ready":
+                spared, self.reform.spares = self.reform.spares, {}
+            super().end_epoch(end)
+            self.reform.spares |= spared
 
-    caught("must not be used again", Lenient)
+    caught("must not be used again|a spare is not used", Lenient)
 
 
 def test_reusing_the_faulty_rank_is_noticed():
     class Forgiving(Group):
-        def _end_epoch(self, end: EpochEnd) -> None:
-            super()._end_epoch(replace(end, guilty=()) if isinstance(end, BlamedEnd) else end)
+        def end_epoch(self, end: EpochEnd) -> None:
+            super().end_epoch(replace(end, guilty=()))
 
     caught("must not be used again", Forgiving)
 
 
 def test_reusing_ranks_after_an_operator_restart_is_noticed():
     class Sparing(Group):
-        def _end_epoch(self, end: EpochEnd) -> None:
+        def end_epoch(self, end: EpochEnd) -> None:
             if end.planned:
-                self._reforming.forget(self._clock())
-            super()._end_epoch(replace(end, planned=False))
+                self.reform.forget()
+                self.preloading.forget()
+            super().end_epoch(replace(end, planned=False))
 
     caught("must not be used again", Sparing, first=12)
 
 
-@pytest.mark.parametrize("what, fails, first", [("_breaker", "binding fails", 21), ("_loading", "load fails", 16)])
-def test_an_operator_restart_that_does_not_reset_the_circuit_breakers_is_noticed(monkeypatch, what, fails, first):
-    forget = Reforming.forget
+@pytest.mark.parametrize("kind, fails, first", [(Reform, "binding fails", 21), (PreloadingProcesses, "load fails", 16)])
+def test_an_operator_restart_that_does_not_reset_the_circuit_breakers_is_noticed(monkeypatch, kind, fails, first):
+    forget = kind.forget
 
-    def but_for(self: Reforming, now: float) -> bool:
-        kept = getattr(self, what)
-        setattr(self, what, CircuitBreaker(1, 1.0, 1.0))
-        aside = forget(self, now)
-        setattr(self, what, kept)
-        return aside
+    def keep_the_breaker(self: Any) -> bool:
+        kept, self.breaker = self.breaker, CircuitBreaker()
+        was_open = forget(self)
+        self.breaker = kept
+        return was_open
 
-    monkeypatch.setattr(Reforming, "forget", but_for)
+    monkeypatch.setattr(kind, "forget", keep_the_breaker)
     often = {fails: 5.0, "operator restarts": 20.0}
     caught("another is not kept|not loaded as they must be|two things are tried at once", first=first, often=often)
 
 
 def test_an_ignored_loop_failure_is_noticed():
     class Deaf(Group):
-        def _end_soon(self, sign: str, *how: Any) -> None:
+        def end_soon(self, sign: str, *how: Any) -> None:
             if sign != "loop":
-                super()._end_soon(sign, *how)
+                super().end_soon(sign, *how)
 
     caught("has left an epoch that goes on", Deaf)
 
 
 def test_a_leave_request_that_is_not_repeated_is_noticed():
     class Once(Group):
-        def _check_leavers(self, now: float) -> None:
-            self._ask_at = float("inf")
-            super()._check_leavers(now)
+        def _check_deadlines(self) -> None:
+            self.reform._ask_at = float("inf")
+            super()._check_deadlines()
 
     caught("could leave was killed", Once, first=14)
 
 
 def test_a_start_without_a_backoff_is_noticed():
     class Eager(Group):
-        def _end_epoch(self, end: EpochEnd) -> None:
-            super()._end_epoch(end)
+        def end_epoch(self, end: EpochEnd) -> None:
+            super().end_epoch(end)
             self._next_start = self.world.now
 
     caught("before its time", Eager)
@@ -228,19 +232,19 @@ def test_a_start_without_a_backoff_is_noticed():
 
 def test_endless_retries_of_failing_reforms_are_noticed():
     class Stubborn(Group):
-        def _end_epoch(self, end: EpochEnd) -> None:
-            super()._end_epoch(end)
-            self._reforming._breaker.succeeded()
+        def end_epoch(self, end: EpochEnd) -> None:
+            super().end_epoch(end)
+            self.reform.breaker.succeeded()
 
     caught("though that is set aside|must not be used again|though re-forms are set aside", Stubborn)
 
 
 def test_permanently_disabled_reforms_are_noticed():
     class Resigned(Group):
-        def _end_epoch(self, end: EpochEnd) -> None:
-            super()._end_epoch(end)
-            if self._reforming._breaker.failures >= 2:
-                self._reforming._breaker.open_until = float("inf")
+        def end_epoch(self, end: EpochEnd) -> None:
+            super().end_epoch(end)
+            if self.reform.breaker.failures >= 2:
+                self.reform.breaker.open_until = float("inf")
 
     caught("another is not kept|not re-formed again", Resigned)
 
@@ -248,16 +252,20 @@ def test_permanently_disabled_reforms_are_noticed():
 def test_a_permanently_disabled_weight_preload_is_noticed():
     class Resigned(Group):
         def _start(self) -> None:
-            if self._reforming._loading.failures:
-                self._reforming._loading.open_until = float("inf")
+            if self.preloading.breaker.failures:
+                self.preloading.breaker.open_until = float("inf")
             super()._start()
 
     caught("not loaded as they must be|not re-formed again", Resigned)
 
 
-def test_retrying_two_suspect_methods_at_once_is_noticed(monkeypatch):
-    monkeypatch.setattr(Reforming, "loads_first_again", False)
-    caught("two things are tried at once")
+def test_retrying_two_suspect_methods_at_once_is_noticed():
+    class Bold(Group):
+        def __init__(self, world: World) -> None:
+            super().__init__(world)
+            self.warm.begin = lambda cold=False: None
+
+    caught("two things are tried at once", Bold)
 
 
 def test_a_backoff_that_does_not_double_is_noticed(monkeypatch):
@@ -276,20 +284,24 @@ def test_a_short_lived_reform_that_resets_the_failure_count_is_noticed():
         def _on_ready(self) -> None:
             super()._on_ready()
             if self.reformed:
-                self._reforming._breaker.succeeded()
+                self.reform.breaker.succeeded()
 
     caught("though that is set aside|must not be used again|before its time", Gullible, first=21)
 
 
-def test_spares_started_while_reforms_are_suspended_are_noticed():
-    class Busy(Group):
-        def _end_epoch(self, end: EpochEnd) -> None:
-            super()._end_epoch(end)
-            self._spare_at = 0.0
-
-    caught("a spare is started though", Busy)
+def test_spares_started_while_reforms_are_suspended_are_noticed(monkeypatch):
+    at_any_time = property(lambda self: self._spare_at if self._missing_spares() else float("inf"))
+    monkeypatch.setattr(Reform, "_spare_due_at", at_any_time)
+    caught("a spare is started though")
 
 
 def test_spares_that_outlive_the_last_failed_reform_are_noticed(monkeypatch):
-    monkeypatch.setattr(Reforming, "keeps_spares", lambda self, served, now: served)
+    on_end = Reform.on_end
+
+    def ignore_the_breaker(self: Reform[Process], end: EpochEnd) -> None:
+        kept, self.breaker = self.breaker, CircuitBreaker()
+        on_end(self, end)
+        self.breaker = kept
+
+    monkeypatch.setattr(Reform, "on_end", ignore_the_breaker)
     caught("must not be used again|though that is set aside|before its time", first=21)

@@ -60,12 +60,12 @@ def test_a_killed_process_that_does_not_exit_is_reported_and_blocks_promotion():
     """The process is blocked in the kernel. Until it is gone, the warm standby must not be promoted."""
     world = World(Faults(2, only=frozenset()))
     world.run_until_complete()
-    controller, killed = world.controller, world.controller._members["rank0"]
+    controller, killed = world.controller, world.controller.members["rank0"]
     killed.die(by_itself=False)
     killed.quiet_at = killed.seen_at = world.now + 60.0
     looks = 0
     while world.now < killed.seen_at - 0.1:
-        assert controller._phase in ("ready", "down")
+        assert controller.phase in ("ready", "down")
         controller.turn()
         looks += 1
         world.now = max(world.now + 0.001, min(controller._next_deadline(), controller.wakes_at))
@@ -74,19 +74,19 @@ def test_a_killed_process_that_does_not_exit_is_reported_and_blocks_promotion():
     assert looks < 1000, "it looks all the time"
     world.now = killed.seen_at
     controller.turn()
-    assert controller._phase == "starting" and not controller._stuck_text
+    assert controller.phase == "starting" and not controller._stuck_text
 
 
 def test_a_standby_that_hangs_during_startup_blocks_nothing():
     world = World(Faults(2, only=frozenset()))
     for last in (False, True):
-        while not world.controller._standby.members:
+        while not world.controller.standby.members:
             world.step()
-        world.controller._standby.members["detokenizer"].hung = True
+        world.controller.standby.members["detokenizer"].hung = True
         if not last:
             world.run_until_complete()
         killed_at = world.now
-        world.controller._members["rank0"].die(by_itself=False)
+        world.controller.members["rank0"].die(by_itself=False)
         while not world.serves():
             world.step()
     assert world.now - killed_at < 20.0, "it waits for one that hangs"
@@ -102,7 +102,7 @@ def caught(match: str, group_class: type[Group], **search: Any) -> None:
 def test_a_takeover_while_the_last_epoch_can_still_write_is_noticed():
     class Hasty(Group):
         def _start_at(self) -> float:
-            return self._next_start if self._phase == "down" and self._standby.members else super()._start_at()
+            return self._next_start if self.phase == "down" and self.standby.members else super()._start_at()
 
     caught("two epochs write", Hasty, first=17)
 
@@ -110,7 +110,7 @@ def test_a_takeover_while_the_last_epoch_can_still_write_is_noticed():
 def test_a_takeover_while_the_gpu_may_still_write_is_noticed():
     class Hasty(Group):
         def _start_at(self) -> float:
-            self._on_device = False
+            self.on_device = False
             return super()._start_at()
 
     caught("two epochs write", Hasty, first=1)
@@ -118,8 +118,8 @@ def test_a_takeover_while_the_gpu_may_still_write_is_noticed():
 
 def test_a_planned_restart_that_promotes_the_standby_is_noticed():
     class Sparing(Group):
-        def _end_epoch(self, end: EpochEnd) -> None:
-            super()._end_epoch(EpochEnd(end.cause, by_itself=end.by_itself))
+        def end_epoch(self, end: EpochEnd) -> None:
+            super().end_epoch(EpochEnd(end.cause, by_itself=end.by_itself))
 
     caught("an operator wanted to end", Sparing, first=4, often={"operator restarts": 5.0})
 
@@ -127,10 +127,10 @@ def test_a_planned_restart_that_promotes_the_standby_is_noticed():
 def test_a_failed_standby_that_ends_the_serving_epoch_is_noticed():
     class Alarmed(Group):
         def _on_dead(self, member: Any, how: str, *, by_itself: bool, hopeless: bool) -> None:
-            ours = self._is_standby(member)
+            ours = self.standby.has(member)
             super()._on_dead(member, how, by_itself=by_itself, hopeless=hopeless)
             if ours:
-                self._end_epoch(EpochEnd(how))
+                self.end_epoch(EpochEnd(how))
 
     caught("a healthy serving epoch ends", Alarmed)
 
@@ -140,7 +140,7 @@ def test_a_slowly_exiting_standby_that_ends_the_serving_epoch_is_noticed():
 
     class Deaf(Group):
         def _on_status(self, member: Any, message: dict[str, object]) -> None:
-            if message["status"] != "error" or not self._is_standby(member):
+            if message["status"] != "error" or not self.standby.has(member):
                 super()._on_status(member, message)
 
     caught("because one that waited", Deaf, first=5, often={"cannot be made": 2.0})
@@ -150,7 +150,7 @@ def test_permanently_disabled_takeovers_are_noticed():
     class Resigned(Group):
         def __init__(self, world: World) -> None:
             super().__init__(world)
-            self._standby._breaker = CircuitBreaker(2, 1e9, 1e9)
+            self.standby.breaker = CircuitBreaker(2, 1e9, 1e9)
 
     caught("there is no next epoch", Resigned, first=2, often={"start hangs": 10.0, "killed while serving": 3.0})
 
@@ -158,7 +158,7 @@ def test_permanently_disabled_takeovers_are_noticed():
 def test_obeying_a_command_for_another_epoch_is_noticed():
     class Credulous(Group):
         def _on_kill_order(self, epoch: int, cause: str, planned: bool) -> None:
-            super()._on_kill_order(self._epoch, cause, planned)
+            super()._on_kill_order(self.epoch, cause, planned)
 
     caught("an order for an epoch that is over", Credulous, often={"order for another epoch": 5.0})
 

@@ -292,7 +292,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             remote="inherited",
         ),
     ] = "auto"
-    # See `rank_reuse.policy`.
+    # See `rank_reuse.reform_method`.
     reform: Annotated[
         Literal["auto", "on", "off"],
         Flag(

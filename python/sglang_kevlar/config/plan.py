@@ -216,7 +216,7 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def reforms(self) -> bool:
-        """Whether the surviving ranks of a failed epoch can join the next one (`rank_reuse.policy`)."""
+        """Whether the surviving ranks of a failed epoch can join the next one (`rank_reuse.reform_method`)."""
         return self.on_device and self.kevlar.reform == "on" and self.node is None
 
     @property

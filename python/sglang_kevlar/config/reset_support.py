@@ -1,4 +1,4 @@
-"""Decides whether the flags allow a reset (`rank_reuse.reset_policy`)."""
+"""Decides whether the flags allow a reset (`rank_reuse.reset_method`)."""
 
 from __future__ import annotations
 

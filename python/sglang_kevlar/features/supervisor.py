@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.runtime.processes.status import StatusWriter
-from sglang_kevlar.runtime.supervisor.main import Supervisor, run_on_one_host
+from sglang_kevlar.runtime.supervisor.controller import EpochController, RecoveryMethod
+from sglang_kevlar.runtime.supervisor.main import run_on_one_host
+from sglang_kevlar.runtime.supervisor.member import Member
+from sglang_kevlar.runtime.supervisor.new_processes import NewProcesses
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorPlugin
 
 
@@ -24,21 +28,21 @@ def plugins(plan: LaunchPlan) -> list[type[SupervisorPlugin]]:
     return found
 
 
-def supervisor_class(plan: LaunchPlan) -> type[Supervisor]:
-    """The supervisor of a group on one host."""
-    ranks_may_survive = plan.reforms or not plan.why_no_reset
-    if not ranks_may_survive or plan.why_idle:
-        return Supervisor
-    from sglang_kevlar.rank_reuse.supervisor import ReformingSupervisor
+def recovery_methods(plan: LaunchPlan, group: EpochController[Member]) -> list[RecoveryMethod[Member]]:
+    """The methods that follow the warm standby in the group's ladder."""
+    resets = not plan.why_no_reset
+    if plan.why_idle or not (resets or plan.reforms):
+        return [NewProcesses(group)]
+    from sglang_kevlar.rank_reuse.ladder import methods
 
-    return ReformingSupervisor
+    return methods(group, resets=resets, reforms=plan.reforms)
 
 
 def run(paths: Paths, plan: LaunchPlan, group: int, status: StatusWriter | None, options: dict[str, Any]) -> int:
     """Run the supervisor that the plan asks for. See `runtime.supervisor.main.RunSupervisor`."""
-    options = {**options, "plugins": plugins(plan)}
+    options = {**options, "plugins": plugins(plan), "methods": partial(recovery_methods, plan)}
     if plan.node is not None and not plan.why_idle:
         from sglang_kevlar.cluster.multinode import main as multinode
 
         return multinode.run(paths, plan, group, status, options)
-    return run_on_one_host(paths, plan, group, status, options, supervisor_class(plan))
+    return run_on_one_host(paths, plan, group, status, options)

@@ -18,7 +18,7 @@ from sglang.srt.managers.io_struct import FreezeGCReq
 
 from sglang_kevlar.rank_reuse import communicators, device_aborts, teardown
 from sglang_kevlar.rank_reuse.epoch_loop import EpochLoop
-from sglang_kevlar.rank_reuse.policy import LEAVE
+from sglang_kevlar.rank_reuse.reform_method import LEAVE
 from sglang_kevlar.rank_reuse.retained_model import RetainedModel, why_not
 from sglang_kevlar.runtime.bootstrap import Incarnation
 from sglang_kevlar.worker.interfaces import Handler, RankPlugin

@@ -1,4 +1,4 @@
-"""A rank's part in a reset (`rank_reuse.reset_policy`): it leaves its loop, and constructs its scheduler again.
+"""A rank's part in a reset (`rank_reuse.reset_method`): it leaves its loop, and constructs its scheduler again.
 
 Requests return from the journal, and their KV from the store. If the rank has any doubt, it tells the supervisor why,
 and its exception takes the course that it would take without this plugin.
@@ -25,7 +25,7 @@ from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.feature_switches import DISTRUSTED
 from sglang_kevlar.core.recovery import RESET, Obstacle
 from sglang_kevlar.rank_reuse.canary import Canary
-from sglang_kevlar.rank_reuse.reset_policy import STOP_LOOPS, RankReport
+from sglang_kevlar.rank_reuse.reset_method import STOP_LOOPS, RankReport
 from sglang_kevlar.runtime.bootstrap import Incarnation, describe
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.v1_0.reset import KeptParts, is_in_layers, leaves_unknown_state

@@ -34,7 +34,7 @@ def receive_sigquit_after_promotion() -> None:
 
     def start(self: Supervisor) -> None:
         real_start(self)
-        if self._epoch == 2:
+        if self.epoch == 2:
             os.kill(os.getpid(), signal.SIGQUIT)
 
     Supervisor._start = start

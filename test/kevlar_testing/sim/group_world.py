@@ -14,6 +14,7 @@ from kevlar_testing.sim.faults import Faults
 from kevlar_testing.sim.watching_frontend import DEATH_SEEN_WITHIN, Frontend, Work
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, KillGroupMessage
+from sglang_kevlar.runtime.supervisor.warm_standby import WarmStandby
 
 SEATS = ("rank0", "rank1", "detokenizer")
 #: why the frontend ends an epoch
@@ -110,6 +111,9 @@ class FakeForkServer:
 class Supervisor:
     """What a simulated supervisor adds to a `runtime.supervisor.controller.EpochController`."""
 
+    #: the method of that name, if the group has it
+    standby: WarmStandby[Any] | None = None
+
     def __init__(self, world: Any, warmth: FakeForkServer, **how: Any) -> None:
         self.world, self.warm = world, warmth
         self.number = 0
@@ -128,12 +132,12 @@ class Supervisor:
     def _on_ready(self) -> None:
         self.world.on_ready()
 
-    def _report(self) -> None:
+    def report(self) -> None:
         self.world.frontend.report()
 
-    _report_first = _report
+    _report_first = report
 
-    def _log(self, text: str) -> None:
+    def log(self, text: str) -> None:
         self.world.trace.append((self.world.now, text))
 
     def _quit_cause(self) -> str:
@@ -145,7 +149,7 @@ class Supervisor:
         ended = [m for m in self._all() if not m.alive and now >= m.seen_at]
         # A member's status message may be late.
         heard = [m for m in self._all() if m.outbox and not faults.chance(0.2)]
-        ending = [m for m in self._members.values() if m.ending()] if self._standby.members else []
+        ending = [m for m in self.members.values() if m.ending()] if self.standby and self.standby.members else []
         if not ended and not heard and not ending and now < self.wakes_at:
             return
         if now >= self._start_at():
@@ -153,15 +157,15 @@ class Supervisor:
         for member in heard:
             self._read_status(member)
         for member in ending:
-            self._on_ending(member, f"{member.name} ends", by_itself=member.by_itself)
+            self.standby.on_ending(member, f"{member.name} ends", by_itself=member.by_itself)
         for member in ended:
             self._read_status(member)
             member.state = "reaped"
             self._on_dead(member, f"{member.name} ended", by_itself=member.by_itself, hopeless=False)
-            self._gone_if_empty()
+            self.clean_up_if_gone()
         self._check_deadlines()
         self.wakes_at = min(self._next_deadline(), now + REPORT_INTERVAL_S)
-        self._report()
+        self.report()
 
     def shut_down(self) -> None:
         self._on_shutdown()
@@ -276,9 +280,9 @@ class GroupWorld:
         elif process.in_epoch and faults.should_inject("SIGQUIT", self.quits):
             self.on_fault(process)
             if (
-                not controller._ending and not controller._terminating
+                not controller.has_ended and not controller.terminating
             ):  # otherwise the last epoch may have sent the signal
-                self.overdue.ask(controller._epoch, self.now)
+                self.overdue.ask(controller.epoch, self.now)
             controller._on_quit()
             controller.wakes_at = 0.0
 
@@ -295,11 +299,11 @@ class GroupWorld:
         controller = self.controller
         if self.frontend.sees_it_serve() and self.faults.should_inject("operator restarts", self.restarts):
             self.restart()
-            assert controller._phase == "down", "an operator's restart is not done"
+            assert controller.phase == "down", "an operator's restart is not done"
         if self.faults.should_inject("order for another epoch", 0.001):
-            phase = controller._phase
-            controller._on_kill_order(controller._epoch - 1, "late", planned=True)
-            assert controller._phase == phase, "an order for an epoch that is over ends another"
+            phase = controller.phase
+            controller._on_kill_order(controller.epoch - 1, "late", planned=True)
+            assert controller.phase == phase, "an order for an epoch that is over ends another"
 
     def restart(self) -> None:
         self.frontend.restart()
@@ -309,18 +313,18 @@ class GroupWorld:
         known = [member.pid for member in controller._all()]
         assert len(known) == len(set(known)), "a process in two places"
         assert {p.pid for p in self.processes if p.alive} <= set(known), "a process that nobody knows"
-        self.overdue.look(controller._members.values(), controller._phase, controller._epoch, self.now)
+        self.overdue.look(controller.members.values(), controller.phase, controller.epoch, self.now)
 
     def serves(self) -> bool:
-        return self.controller._phase == "ready" and all(
+        return self.controller.phase == "ready" and all(
             m.state == "serving" and not m.hung and not m.halted and not m.alone
-            for m in self.controller._members.values()
+            for m in self.controller.members.values()
         )
 
     def calm(self) -> bool:
         """Whether the group serves, and no transition is in progress."""
         waits = self.controller._pending_failures or self.overdue.asked
-        return self.serves() and not waits and not any(member.outbox for member in self.controller._members.values())
+        return self.serves() and not waits and not any(member.outbox for member in self.controller.members.values())
 
     def ends_when_told(self) -> None:
         self.controller.shut_down()

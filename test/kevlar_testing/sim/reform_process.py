@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from kevlar_testing.sim import group_world
 from kevlar_testing.sim.group_world import SEATS, GroupProcess
+from sglang_kevlar.rank_reuse.reform_method import LEAVE
 
 if TYPE_CHECKING:
     from kevlar_testing.sim.reform_world import World
@@ -16,10 +17,7 @@ LOADS, BINDS, LEAVES = 4.0, 1.0, 0.1
 
 
 class Process(GroupProcess):
-    """The supervisor sees this process as a `rank_reuse.controller.LeavingMemberState`.
-
-    Its states are "loading", "waiting", "binding", "serving", "leaving", "dead" and "reaped".
-    """
+    """Its states are "loading", "waiting", "binding", "serving", "leaving", "dead" and "reaped"."""
 
     def __init__(self, world: World, pid: int, name: str, in_place: bool) -> None:
         super().__init__(world, pid, name, "loading", LOADS)
@@ -32,8 +30,13 @@ class Process(GroupProcess):
         #: whether its loop failed for its own reason; and the requests to leave that it has missed
         self.broke = False
         self.unheard = 0
-        # the supervisor's view of the process
-        self.can_leave = self.leaving = False
+        #: whether the supervisor has heard that it can leave an epoch
+        self.can_leave = False
+
+    @property
+    def leaving(self) -> bool:
+        """Whether the supervisor waits for it to leave."""
+        return self in self.world.controller.reform.leaving
 
     @property
     def in_epoch(self) -> bool:
@@ -54,8 +57,9 @@ class Process(GroupProcess):
             self.world.judge.killed(self)
         super().kill()
 
-    def ask_to_leave(self) -> None:
-        # A signal, which is lost if no handler is installed.
+    def signal(self, number: int) -> None:
+        assert number == LEAVE
+        # It is lost if no handler is installed.
         if self.state == "serving" and not self.asked:
             self.asked = not self.world.faults.should_inject("request not heard", 0.1)
             self.unheard += not self.asked

@@ -1,19 +1,23 @@
-"""A simulated worker group under the real `rank_reuse.controller`: ranks, a detokenizer and spares that load, bind,
-serve and leave.
+"""A simulated worker group under the real controller and `rank_reuse.ladder`: ranks, a detokenizer and spares that
+load, bind, serve and leave.
 
 The world tracks every process, so it can check that each epoch consists of the right processes (`test_reform_sim`).
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
+
 from kevlar_testing.sim.faults import Faults, play
 from kevlar_testing.sim.group_world import FENCE, RESTART, SEATS, GroupWorld, Supervisor
 from kevlar_testing.sim.reform_judge import LONGEST_REST, Judge
 from kevlar_testing.sim.reform_process import BINDS, LOADS, SPARES, FakeForkServer, Process
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.rank_reuse.controller import ReformingGroup
-from sglang_kevlar.rank_reuse.policy import LEAVE_TIMEOUT_S
-from sglang_kevlar.runtime.supervisor.controller import EpochEnd
+from sglang_kevlar.rank_reuse.ladder import methods
+from sglang_kevlar.rank_reuse.preloading import IN_PLACE
+from sglang_kevlar.rank_reuse.reform_method import LEAVE_TIMEOUT_S
+from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd
 
 ARGS = KevlarArgs(
     worker_groups=1, spare_ranks=len(SPARES), start_timeout=40.0, restart_backoff=0.5, restart_backoff_max=4.0,
@@ -32,31 +36,29 @@ READY_WITHIN = (
 HAS_SPARES_WITHIN = 2 * (LOADS + 1.0) + 6.0
 
 
-class Group(Supervisor, ReformingGroup[Process]):
+class Group(Supervisor, EpochController[Process]):
     def __init__(self, world: World) -> None:
-        super().__init__(world, FakeForkServer(world), makes_next=False)
+        super().__init__(world, FakeForkServer(world), ladder=partial(methods, resets=True, reforms=True))
+        _, self.reform, self.preloading = self._ladder
 
     @property
     def reformed(self) -> bool:
-        return self._reforming.reformed
+        return self.method is self.reform
 
-    def _begin_epoch(self, ahead: bool = False) -> int:
+    def begin_epoch(self, ahead: bool = False) -> int:
         assert not ahead
         self.world.on_begin()
         self.number += 1
         return self.number
 
-    def _new_member(self, slot: str) -> Process:
-        if self._phase == "ready":
+    def new_member(self, slot: str, arguments: Sequence[str] = ()) -> Process:
+        if self.phase == "ready":
             self.world.judge.spare_begun(self.world.now)
-        return self.world.add(Process, slot, self._in_place(slot))
+        return self.world.add(Process, slot, IN_PLACE in arguments)
 
-    def _join(self, member: Process) -> None:
-        member.told, member.ready = self._epoch, False
-        member.order = self._epoch
-
-    def _promote_member(self, member: Process) -> None:
-        raise AssertionError("no epoch is made ahead here")
+    def join(self, member: Process) -> None:
+        member.told, member.ready = self.epoch, False
+        member.order = self.epoch
 
     def _read_status(self, member: Process) -> None:
         while member.outbox:
@@ -67,8 +69,6 @@ class Group(Supervisor, ReformingGroup[Process]):
                 member.ready = True
             elif message["status"] == "loaded":
                 member.can_leave = message["can_leave"]
-            elif message["status"] == "left":
-                member.ready = False
             self._on_status(member, message)
 
     def _on_epoch_gone(self) -> None: ...
@@ -76,17 +76,17 @@ class Group(Supervisor, ReformingGroup[Process]):
     def _start(self) -> None:
         spares = {each.name: each for each in self.world.processes if each.alive and not each.told}
         super()._start()
-        self.world.judge.begun(self._members, spares, self.reformed, self.warm.cold, self.world.now)
+        self.world.judge.begun(self.members, spares, self.reformed, self.warm.cold, self.world.now)
 
-    def _end_epoch(self, end: EpochEnd) -> None:
-        served, cause = self._phase == "ready", end.cause
-        members = list(self._members.values())
+    def end_epoch(self, end: EpochEnd) -> None:
+        served, cause = self.phase == "ready", end.cause
+        members = list(self.members.values())
         dead = any(not member.alive for member in members)
         well = {p.pid for p in members if p.alive and p.can_leave and not p.struck}
         by = "restart" if cause == RESTART else "fence" if cause == FENCE else ""
         by = "failed" if "scheduler failed" in cause else by
         self.world.judge.ended(members, self.world.processes, served, end.by_itself, by, self.world.now)
-        super()._end_epoch(end)
+        super().end_epoch(end)
         self.world.on_end(served, end.planned, well if dead else set())
 
 
@@ -115,7 +115,9 @@ class World(GroupWorld):
     def on_end(self, served: bool, planned: bool, well: set[int]) -> None:
         """The next epoch must reuse the ranks that have left or were asked to leave, and the healthy ranks ``well``."""
         controller = self.controller
-        self.expected = {p.pid for p in controller._all() if p.leaving} | {p.pid for p in controller._left.values()}
+        self.expected = {p.pid for p in controller._all() if p.leaving} | {
+            p.pid for p in controller.reform.left.values()
+        }
         assert (served and not planned) or not self.expected, "ranks are used again that must not be"
         if served and not planned and not self.judge.reforms_rest(self.now):
             assert well <= self.expected, "one died, and another is not kept"
@@ -124,11 +126,11 @@ class World(GroupWorld):
         controller = self.controller
         self.readies += 1
         self.judge.is_ready(self.now)
-        members = controller._members
+        members = controller.members
         assert set(members) == set(SEATS)
         for member in members.values():
-            assert member.told == controller._epoch and member.name in SEATS
-            assert not member.alive or member.epoch == controller._epoch, "a member serves in another epoch"
+            assert member.told == controller.epoch and member.name in SEATS
+            assert not member.alive or member.epoch == controller.epoch, "a member serves in another epoch"
         if controller.reformed:
             self.reforms += 1
             self.kept += len(self.expected & {member.pid for member in members.values()})
@@ -167,9 +169,9 @@ class World(GroupWorld):
         assert len(controller._all()) <= len(SEATS) + len(SPARES), "too many processes"
         for process in self.processes:
             if process.alive and process.in_epoch:
-                assert process.epoch == controller._epoch, "a process of an epoch that is over"
+                assert process.epoch == controller.epoch, "a process of an epoch that is over"
         assert controller._exit_status == 0
-        self.judge.look(controller._members.values(), controller._phase)
+        self.judge.look(controller.members.values(), controller.phase)
 
     def quiet(self) -> None:
         """With no more faults, the group serves in time, and exits on request."""
@@ -198,11 +200,11 @@ class World(GroupWorld):
         for _ in range(2):
             self.now += LONGEST_REST
             self.step()
-            self.controller._members["rank0"].die(by_itself=False)
+            self.controller.members["rank0"].die(by_itself=False)
             self.serves_again()
         assert self.controller.reformed, "not re-formed again"
         self.stays()
-        assert set(self.controller._spares) == set(SPARES), "a spare is missing"
+        assert set(self.controller.reform.spares) == set(SPARES), "a spare is missing"
 
 
 def simulate(

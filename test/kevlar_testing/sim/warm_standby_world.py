@@ -7,6 +7,7 @@ The world tracks every process, and whether it can still write to the KV pool (`
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 
 from kevlar_testing.sim.faults import Faults, play
 from kevlar_testing.sim.group_world import (
@@ -21,6 +22,8 @@ from kevlar_testing.sim.group_world import (
 )
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd
+from sglang_kevlar.runtime.supervisor.new_processes import NewProcesses
+from sglang_kevlar.runtime.supervisor.warm_standby import WarmStandby
 
 ARGS = KevlarArgs(
     worker_groups=1, start_timeout=40.0, restart_backoff=0.5, restart_backoff_max=4.0,
@@ -96,7 +99,7 @@ class Process(GroupProcess):
     def on_beginning(self) -> None:
         if self.left > 0:
             return
-        if not self.world.takeovers_work and self.world.controller._standby.was_promoted:
+        if not self.world.takeovers_work and self.world.controller.was_promoted:
             self.die(by_itself=True)
         elif self.world.faults.should_inject("start hangs", 0.04):
             self.hung = True
@@ -109,49 +112,51 @@ class Process(GroupProcess):
 
 
 class Group(Supervisor, EpochController[Process]):
+    standby: WarmStandby[Process]
+
     def __init__(self, world: World) -> None:
         self.order = (0, False)
-        super().__init__(world, FakeForkServer(), makes_next=True, on_device=world.on_device)
+        self.standby = WarmStandby(self, self._promote_member, self._why_state_is_unusable, lambda: "")
+        methods = [self.standby, NewProcesses(self)]
+        super().__init__(world, FakeForkServer(), ladder=lambda _: methods, on_device=world.on_device)
 
-    def _begin_epoch(self, ahead: bool = False) -> int:
+    @property
+    def was_promoted(self) -> bool:
+        return self.method is self.standby and not self.has_ended
+
+    def begin_epoch(self, ahead: bool = False) -> int:
         if ahead and self.world.faults.should_inject("disk full", 0.05):
             raise OSError("no room for the number of the epoch")
         self.number += 1
         self.order = self.number, ahead
         return self.number
 
-    def _new_member(self, slot: str) -> Process:
-        if self._phase == "ready" and self.world.faults.should_inject("machine full", 0.02):
+    def new_member(self, slot: str, arguments: Sequence[str] = ()) -> Process:
+        if self.phase == "ready" and self.world.faults.should_inject("machine full", 0.02):
             raise OSError("no more processes")
         return self.world.add(Process, slot)
 
-    def _join(self, member: Process) -> None:
+    def join(self, member: Process) -> None:
         member.told, member.ready = self.order[0], False
         member.orders.append(self.order)
 
     def _promote_member(self, member: Process) -> None:
+        assert self.world.something_is_left, "an epoch takes over what cannot be used"
         member.orders.append((self.order[0], False))
 
     def _why_state_is_unusable(self, permanent_only: bool = False) -> str:
         return "" if self.world.something_is_left else "its weights were changed"
-
-    def _why_no_standby(self) -> str:
-        return self._why_state_is_unusable()
-
-    def _promote_standby(self, now: float) -> None:
-        assert self.world.something_is_left, "an epoch takes over what cannot be used"
-        super()._promote_standby(now)
 
     def _on_epoch_gone(self) -> None:
         others = [each for each in self.world.processes if each.alive and each.epoch not in (0, *self.living())]
         assert not others, "files of a living epoch are removed"
 
     def living(self) -> set[int]:
-        return {member.told for member in (*self._members.values(), *self._standby.members.values())}
+        return {member.told for member in (*self.members.values(), *self.standby.members.values())}
 
-    def _end_epoch(self, end: EpochEnd) -> None:
-        self.world.on_end(self._phase == "ready", end)
-        super()._end_epoch(end)
+    def end_epoch(self, end: EpochEnd) -> None:
+        self.world.on_end(self.phase == "ready", end)
+        super().end_epoch(end)
 
 
 class World(GroupWorld):
@@ -177,20 +182,20 @@ class World(GroupWorld):
 
     def on_end(self, served: bool, end: EpochEnd) -> None:
         assert end.cause != "SIGQUIT" or self.overdue.asked, "an epoch ends because one that waited could not start"
-        is_healthy = all(p.alive and not p.halted and not p.hung for p in self.controller._members.values())
+        is_healthy = all(p.alive and not p.halted and not p.hung for p in self.controller.members.values())
         was_asked = end.cause in ("SIGQUIT", FENCE, RESTART)
         assert was_asked or not (served and is_healthy), f"a healthy serving epoch ends: {end.cause}"
-        waits = self.controller._standby
+        waits = self.controller.standby
         well = waits.is_complete and not any(p.halted or not p.alive for p in waits.members.values())
         well &= served and not end.planned and self.takeovers_work and self.something_is_left
         soon = SOON + SEEN if self.on_device else SOON
         self.serve_within(soon if well else LATER)
 
     def on_ready(self) -> None:
-        members = self.controller._members.values()
-        assert {member.told for member in members} == {self.controller._epoch}, "members of several epochs"
+        members = self.controller.members.values()
+        assert {member.told for member in members} == {self.controller.epoch}, "members of several epochs"
         assert not {member.pid for member in members} & self.barred, "a process serves that an operator wanted to end"
-        self.takeovers += self.controller._standby.was_promoted
+        self.takeovers += self.controller.was_promoted
 
     def restart(self) -> None:
         self.barred |= {process.pid for process in self.processes}
@@ -213,26 +218,26 @@ class World(GroupWorld):
         self.struck_in_start()
 
     def struck_in_start(self) -> None:
-        if self.controller._phase != "ready":
+        if self.controller.phase != "ready":
             self.serve_within(LATER)
 
     def check(self) -> None:
         controller = self.controller
-        if self.overdue.asked and self.now - controller._standby.failed_at < QUIT_WITHIN:
+        if self.overdue.asked and self.now - controller._quits_ignored_at < QUIT_WITHIN:
             # A process of the warm standby may have sent SIGQUIT when it failed. So the member's signal may be ignored.
             self.overdue.asked = self.overdue.asked[0], float("inf")
         super().check()
         writers = {process.told for process in self.processes if process.writes}
         assert len(writers) <= 1, "two epochs write to one pool"
         assert len([process for process in self.processes if process.alive]) <= 2 * len(SEATS), "too many processes"
-        if controller._phase == "ready":
+        if controller.phase == "ready":
             self.serve_within(LATER)
         in_time = self.now - self.paused <= self.serves_by + self.step_length
         assert in_time or any(process.halted for process in self.processes), "it does not serve in time"
 
     def calm(self) -> bool:
         well = all(process.alive and not process.hung and not process.halted for process in self.processes)
-        return well and super().calm() and self.controller._standby.is_complete
+        return well and super().calm() and self.controller.standby.is_complete
 
     def quiet(self) -> None:
         """With no more faults, the group serves and has a warm standby, however often the standby had failed."""
@@ -241,15 +246,15 @@ class World(GroupWorld):
             self.now += 86400.0
             self.serve_within(LATER)
             self.run_until_complete()
-            self.controller._members["rank0"].die(by_itself=False)
+            self.controller.members["rank0"].die(by_itself=False)
             self.run_until_complete()
-        assert self.controller._standby.was_promoted, "the next epoch does not take over"
+        assert self.controller.was_promoted, "the next epoch does not take over"
         self.ends_when_told()
 
     def run_until_complete(self) -> None:
         for _ in range(int(400 / self.step_length)):
             self.step()
-            if self.controller._phase == "ready" and self.controller._standby.is_complete:
+            if self.controller.phase == "ready" and self.controller.standby.is_complete:
                 return
         raise AssertionError("there is no next epoch")
 

@@ -92,11 +92,11 @@ class Frontend:
     def report(self) -> None:
         """The supervisor reports."""
         controller = self._world.controller
-        members = {} if controller._phase in ("down", "stopped") else dict(controller._members)
+        members = {} if controller.phase in ("down", "stopped") else dict(controller.members)
         refs = [ProcessRef(name, member.pid, 1) for name, member in members.items()]
         supervisor = ProcessRef("supervisor", 1, 1)
         said = GroupReportMessage(
-            group=0, epoch=controller._epoch, phase=controller._phase, supervisor=supervisor, members=refs
+            group=0, epoch=controller.epoch, phase=controller.phase, supervisor=supervisor, members=refs
         )
         self._reports.append((said, members))
 
@@ -129,11 +129,11 @@ class Frontend:
 
     def sees_it_serve(self) -> bool:
         controller, lifecycle = self._world.controller, self.membership.groups[0].lifecycle
-        return controller._phase == "ready" and lifecycle.epoch == controller._epoch and lifecycle.is_ready
+        return controller.phase == "ready" and lifecycle.epoch == controller.epoch and lifecycle.is_ready
 
     def restart(self) -> None:
         """An operator asks for another epoch."""
-        epoch = self._world.controller._epoch
+        epoch = self._world.controller.epoch
         self._act(self.membership.declare_lost(0, epoch, "restart", self._world.now, planned=True))
 
     # ---- what it decides -----------------------------------------------------------------------------------------
@@ -161,6 +161,6 @@ class Frontend:
             broken = any(p.hung or p.halted or p.alone or p.state != "serving" for p in processes)
             assert broken, f"a false alarm: {event.cause}"
         elif event.kind == "report":
-            assert controller._epoch > event.epoch or controller._phase != "ready", "the group serves"
+            assert controller.epoch > event.epoch or controller.phase != "ready", "the group serves"
         else:
             assert event.kind in ("exit", "operator"), event.kind

@@ -2,20 +2,22 @@
 
 import os
 import sys
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from kevlar_testing.fakes import behaviors
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.features.supervisor import plugins, supervisor_class
-from sglang_kevlar.rank_reuse import controller
+from sglang_kevlar.features.supervisor import plugins, recovery_methods
+from sglang_kevlar.rank_reuse import reform_method
 from sglang_kevlar.runtime.processes.process import die_with_parent
 from sglang_kevlar.runtime.processes.status import StatusWriter
+from sglang_kevlar.runtime.supervisor.main import Supervisor
 from sglang_kevlar.runtime.supervisor.orders import Rendezvous
 
 die_with_parent()
-controller.LEAVE_TIMEOUT_S = 2.0
+reform_method.LEAVE_TIMEOUT_S = 2.0
 run_dir, warm, fail_fast = sys.argv[1], sys.argv[2] == "1", sys.argv[3] == "1"
 behaviors.run(run_dir, "supervisor")
 status = os.open(f"{run_dir}/status", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
@@ -25,7 +27,7 @@ commands = {
     name: [sys.executable, "-m", "fake_member", run_dir, "0", name] for name in ("rank0", "rank1", "detokenizer")
 }
 sys.exit(
-    supervisor_class(plan)(
+    Supervisor(
         paths,
         plan,
         0,
@@ -35,5 +37,6 @@ sys.exit(
         status=StatusWriter(status),
         exit_on_failed_start=fail_fast,
         plugins=plugins(plan),
+        methods=partial(recovery_methods, plan),
     ).run()
 )

@@ -17,7 +17,7 @@ from kevlar_testing.fakes.supervised_group import Group, first_free_file, pid_of
 from kevlar_testing.processes import alive, state
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.group_messages import GroupReportMessage
-from sglang_kevlar.rank_reuse.controller import _SPARE_RETRY_S
+from sglang_kevlar.rank_reuse.reform_method import _SPARE_RETRY_S
 
 pytestmark = pytest.mark.gate
 

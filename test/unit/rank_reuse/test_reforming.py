@@ -1,83 +1,94 @@
-"""Which ranks outlive an epoch (`rank_reuse.policy`), for how long, and what is logged. The rules:
-test/sim/test_reform_sim.py."""
+"""The time limits of re-forming, its circuit breakers, and what is logged. The rules: test/sim/test_reform_sim.py."""
 
 from __future__ import annotations
 
-from sglang_kevlar.rank_reuse.policy import Reforming
+from kevlar_testing.fakes.scripted_group import Group
+from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 
-def survivors(rules: Reforming, now: float) -> frozenset[str]:
-    return rules.survivors(served=True, planned=False, alive=["rank0"], now=now)
+def kill_a_rank(group: Group) -> None:
+    group.everybody["rank1"].kill()
+    group.await_start()
 
 
-def reform(rules: Reforming, now: float) -> None:
-    """A re-form that fails."""
-    rules.form(["rank0"], now)
-    rules.ended(None, True, now)
+def fail_start(group: Group) -> None:
+    group.await_start()
+    group.end_epoch(EpochEnd("it failed"))
 
 
-def start(rules: Reforming, now: float, works: bool = True) -> None:
-    """A start of new processes. If it succeeds, the epoch serves for a long time and is then killed."""
-    rules.form([], now)
-    if works:
-        rules.succeeded(now)
-    rules.ended(1000.0 if works else None, not works, now)
+def restart_both_ranks(group: Group) -> bool:
+    """Returns whether the new ranks load their weights in place."""
+    group.everybody["rank0"].kill()
+    kill_a_rank(group)
+    return group.everybody["rank0"].loads_in_place
+
+
+def timeout_s(group: Group) -> int:
+    return round(group._start_deadline - group.started_at)
 
 
 def test_a_reform_has_a_shorter_timeout_than_a_start() -> None:
-    rules = Reforming((), 1800.0)
-    rules.form([], 10.0)
-    assert rules.deadline() == 1810.0
-    rules.succeeded(30.0)  # 20 s
-    rules.form(["rank0"], 100.0)
-    assert rules.deadline() == 160.0
-    rules.succeeded(101.0)
-    rules.form([], 200.0)
-    assert rules.deadline() == 2000.0
-    rules.succeeded(200.5)
-    rules.form(["rank0"], 300.0)
-    assert rules.deadline() == 310.0
+    group = Group(reforms=True, serves=False, start_timeout=1800.0)
+    for startup_s, reform_timeout_s in ((20.0, 60), (0.5, 10)):
+        group.await_start()
+        assert timeout_s(group) == 1800
+        group.run_for(startup_s)
+        group.serve()
+        kill_a_rank(group)
+        assert timeout_s(group) == reform_timeout_s
+        group.serve()
+        restart_both_ranks(group)
 
 
 def test_two_failed_reforms_open_the_circuit_breaker_for_five_minutes() -> None:
-    rules = Reforming(["rank0"], 100.0)
-    start(rules, 0.0)
-    reform(rules, 10.0)
-    assert survivors(rules, 10.0)
-    reform(rules, 20.0)
-    assert not survivors(rules, 20.0) and not survivors(rules, 319.0)
-    assert rules.suspended_until == 320.0 and not rules.keeps_spares(True, 319.0)
-    assert rules.breaker_notes(119.0) == ["no re-forms for 201 s, because 2 in a row failed"]
-    start(rules, 100.0)  # a start does not count for or against re-forms
-    assert not survivors(rules, 319.0) and survivors(rules, 320.0)
-    assert not rules.breaker_notes(320.0) and rules.keeps_spares(True, 320.0)
+    group = Group(reforms=True, spare_ranks=1)
+    for _ in range(2):
+        kill_a_rank(group)
+        assert group.method.name == "reform"
+        fail_start(group)
+        opened_at = group.now
+        group.serve()  # a start does not count for or against re-forms
+    assert group.lines[-1].endswith("no re-forms for 300 s, because 2 in a row failed")
+    group.run_for(opened_at + 290 - group.now)
+    assert not group.kept
+    kill_a_rank(group)
+    assert group.serve()[0] == "new_processes"
+    group.run_for(10)
+    assert group.kept
+    kill_a_rank(group)
+    assert group.lines[-1].endswith("a re-form is tried again, after 2 in a row failed")
     # A successful re-form resets the circuit breaker.
-    rules.form(["rank0"], 1000.0)
-    assert rules.tried_again() == "a re-form is tried again, after 2 in a row failed"
-    rules.ended(60.0, True, 1060.0)
-    rules.form(["rank0"], 1061.0)
-    assert rules.tried_again() == ""
-    rules.ended(None, True, 1062.0)
-    assert survivors(rules, 1062.0)
+    group.serve()
+    group.run_for(60)
+    kill_a_rank(group)
+    assert "tried again" not in group.lines[-1]
+    fail_start(group)
+    group.serve()
+    kill_a_rank(group)
+    assert group.method.name == "reform"
 
 
 def test_a_failed_first_start_switches_to_loading_in_place_with_exponential_backoff() -> None:
-    rules = Reforming(["rank0"], 100.0)
-    start(rules, 0.0, works=False)
-    start(rules, 10.0)
-    [text] = rules.breaker_notes(10.0)
-    assert text == "for 300 s weights are not loaded first, and no rank outlives an epoch, because 1 failed"
-    rules.form([], 309.0)
-    assert rules.loads_in_place
+    group = Group(reforms=True, serves=False, spare_ranks=1, restart_backoff_max=1.0)
+    fail_start(group)
+    group.serve()
+    assert group.lines[-1] == "for 300 s weights are not loaded first, and no rank outlives an epoch, because 1 failed"
+    group.run_for(290)
+    assert restart_both_ranks(group)
+    group.serve()
+    group.run_for(10)
     # After another failure, the circuit breaker stays open twice as long.
-    start(rules, 310.0, works=False)
-    assert not rules.loads_in_place and rules.suspect
-    start(rules, 320.0)
-    start(rules, 919.0)
-    assert rules.loads_in_place and not rules.missing_spares([])
-    rules.form([], 920.0)
-    assert not rules.loads_in_place and rules.loads_first_again
-    assert rules.tried_again() == "weights are loaded first again, after 2 in a row failed"
+    assert not restart_both_ranks(group)
+    fail_start(group)
+    group.serve()
+    group.run_for(590)
+    assert restart_both_ranks(group)
+    group.serve()
+    group.run_for(10)
+    assert not group.kept
+    assert not restart_both_ranks(group)
+    assert group.lines[-1].endswith("weights are loaded first again, after 2 in a row failed")
     # A success closes the circuit breaker.
-    rules.succeeded(921.0)
-    assert rules.missing_spares([]) == ["rank0"] and not rules.breaker_notes(921.0) and not rules.loads_first_again
+    group.serve()
+    group.run_for(1)
+    assert [spare.name for spare in group.kept] == ["rank0"] and not group.method.breaker.failures

@@ -97,11 +97,11 @@ class Follower(NodeSupervisor):
 
     def _on_event(self, event: Event) -> None:
         if isinstance(event, WelcomeMessage):
-            self._log("joined the first node")
+            self.log("joined the first node")
         elif isinstance(event, RequestsMessage):
             self._on_order(event)
         elif isinstance(event, KillMessage):
-            if event.epoch == self._epoch:
+            if event.epoch == self.epoch:
                 self._end_by_order(event.cause)
         elif isinstance(event, Ended):
             self._orders.on_over()
@@ -120,17 +120,15 @@ class Follower(NodeSupervisor):
         if isinstance(order, HeldUpElsewhereMessage):
             self._held_up_elsewhere = order.now
             return
-        if not self._orders.on_order(
-            event.epoch, order, epoch=self._epoch, running=self._phase in coordination.RUNNING
-        ):
-            self._dialler.reject(f"an order to start after epoch {event.epoch}, in epoch {self._epoch} ({self._phase})")
+        if not self._orders.on_order(event.epoch, order, epoch=self.epoch, running=self.phase in coordination.RUNNING):
+            self._dialler.reject(f"an order to start after epoch {event.epoch}, in epoch {self.epoch} ({self.phase})")
 
     def _end_by_order(self, cause: str) -> None:
-        if self._phase == "stopped":
-            for member in self._members.values():
+        if self.phase == "stopped":
+            for member in self.members.values():
                 member.process.kill()
-        elif self._members and not self._ending:
-            self._end_epoch(EpochEnd(cause, by_itself=False, passing=True))  # replacing this node would not help
+        elif self.members and not self.has_ended:
+            self.end_epoch(EpochEnd(cause, by_itself=False, passing=True))  # replacing this node would not help
 
     # -- an epoch
 
@@ -149,13 +147,13 @@ class Follower(NodeSupervisor):
         """End an epoch that is lost here, and tell the first node what its ranks may have to wait for."""
         before = self._local_status()
         if (loss := self._poll_local_ranks(self._held_up_elsewhere)) is not None:
-            self._end_epoch(EpochEnd(loss.cause, by_itself=False, kind=loss.kind, facts=loss.facts))
-        elif self._phase == "ready" and before != self._local_status():
-            self._report()
+            self.end_epoch(EpochEnd(loss.cause, by_itself=False, kind=loss.kind, facts=loss.facts))
+        elif self.phase == "ready" and before != self._local_status():
+            self.report()
 
     def _local_status(self) -> tuple[bool, list[str]]:
         """Whether a rank here is in a long step, and the suspicions about this node."""
-        if self._local is None or self._phase != "ready":
+        if self._local is None or self.phase != "ready":
             return False, []
         return self._local.busy, self._local.held_up + [Symptom.EXITING.of("it")] * self._is_draining
 
@@ -169,18 +167,18 @@ class Follower(NodeSupervisor):
         Stage.DRAIN.begin(self._paths)  # the launcher extends its deadline (`Stage.renewed_at`)
         if not self._is_draining:
             self._is_draining = True
-            self._report()
+            self.report()
         return True
 
     def _stop(self) -> None:
-        if self._phase not in coordination.RUNNING or self._dialler.end.phase != "joined":
+        if self.phase not in coordination.RUNNING or self._dialler.end.phase != "joined":
             super()._stop()
             return
         # Tell the first node before any process exits, and wait for its order. Otherwise its own ranks would fail
         # first, because they lose these, and would be taken for the cause.
-        self._phase, self._cause, self._kind = "stopped", "this node shuts down", None
+        self.phase, self._cause, self._kind = "stopped", "this node shuts down", None
         self._pending_failures.clear()
-        self._report()
+        self.report()
 
     # -- reports
 

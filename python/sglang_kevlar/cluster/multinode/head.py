@@ -73,16 +73,16 @@ class Head(NodeSupervisor):
     def _poll_other_nodes(self) -> None:
         self._listener.step()
         lost, self._lost = self._lost, None
-        if lost is not None and self._members and not self._ending:
-            self._end_epoch(lost)
+        if lost is not None and self.members and not self.has_ended:
+            self.end_epoch(lost)
         self._ready_if_all()
         self._poll_local_ranks()  # the frontend decides whether the epoch is lost
         self._act(self._nodes.held_up(self._local is not None and bool(self._local.held_up)))
-        self._waiting = "" if self._members or self._stop_deadline is not None else "; ".join(self._nodes.missing())
+        self._waiting = "" if self.members or self._stop_deadline is not None else "; ".join(self._nodes.missing())
         now = clock.monotonic()
         if self._waiting and now - self._logged_at >= _LOG_INTERVAL_S:
             self._logged_at = now
-            self._log(f"waiting for other nodes ({self._waiting})")
+            self.log(f"waiting for other nodes ({self._waiting})")
 
     def _on_event(self, event: Event) -> None:
         if isinstance(event, Joined):
@@ -91,14 +91,14 @@ class Head(NodeSupervisor):
                 self._listener.end(event.session, f"{event.identity.name} is no node of this group")
                 return
             self._ranks[event.session] = rank
-            self._log(f"node {rank} ({event.identity.host}) has joined")
+            self.log(f"node {rank} ({event.identity.host}) has joined")
             self._act(self._nodes.on_joined(rank, event.session, event.identity.host, event.state))
         elif isinstance(event, StateMessage) and (rank := self._ranks.get(event.session)) is not None:
             self._keep_counters(rank, event.state)
             self._act(self._nodes.on_state(rank, event.state))
         elif isinstance(event, Ended) and (rank := self._ranks.pop(event.session, None)) is not None:
             kind: LossKind = "left" if event.kind == "left" else "network"
-            self._log(f"node {rank} is gone: {event.reason}")
+            self.log(f"node {rank} is gone: {event.reason}")
             self._act(self._nodes.on_left(rank, event.reason, kind))
 
     def _rank_of(self, name: str) -> int | None:
@@ -138,8 +138,8 @@ class Head(NodeSupervisor):
     def _all_ready(self) -> bool:
         return self._nodes.ready and super()._all_ready()
 
-    def _end_epoch(self, end: EpochEnd) -> None:
-        super()._end_epoch(end)
+    def end_epoch(self, end: EpochEnd) -> None:
+        super().end_epoch(end)
         self._act(self._nodes.end(end.cause))
 
     def _stop(self) -> None:
@@ -165,11 +165,11 @@ class Head(NodeSupervisor):
 
     def _keep_counters(self, node: int, state: GroupState) -> None:
         """Write another node's shadow counters to files on this host, where the gateway reads them."""
-        if self._phase != "ready":
+        if self.phase != "ready":
             return
         first = node * len(self._plan.ranks)
         for rank, counters in zip(state.shadow_ranks, state.shadow, strict=False):
             if first <= rank < first + len(self._plan.ranks):
-                path = self._paths.shadow_counters(self._group, self._epoch, rank)
+                path = self._paths.shadow_counters(self._group, self.epoch, rank)
                 with contextlib.suppress(OSError):  # disk full: the group serves without these counters
                     write_atomically(path, msgspec.json.encode(counters))

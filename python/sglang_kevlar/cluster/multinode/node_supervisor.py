@@ -91,8 +91,8 @@ class NodeSupervisor(Supervisor):
         #: None while no epoch is ready
         self._local: LocalWatch | None = None
         super().__init__(paths, plan, group, engine_commands(paths, plan, group), self._rendezvous, **options)
-        log_by(self._log)
-        self._phase = "down"
+        log_by(self.log)
+        self.phase = "down"
 
     @abstractmethod
     def _meeting(self) -> MeetingMessage:
@@ -113,11 +113,11 @@ class NodeSupervisor(Supervisor):
 
     def _poll_local_ranks(self, held_up_elsewhere: bool = False) -> Loss | None:
         """Check whether the processes of this node are alive and make progress."""
-        if self._phase != "ready":
+        if self.phase != "ready":
             self._end_local_watch()
             return None
         now = clock.monotonic()
         if self._local is None:
-            members = [ProcessRef(m.name, *m.process.identity) for m in self._members.values()]
-            self._local = LocalWatch(self._plan.kevlar, self._paths, self._group, self._epoch, members)
+            members = [ProcessRef(m.name, *m.process.identity) for m in self.members.values()]
+            self._local = LocalWatch(self._plan.kevlar, self._paths, self._group, self.epoch, members)
         return self._local.poll(now, held_up_elsewhere) if now >= self._local.next_poll else None

@@ -1,18 +1,17 @@
 """The life cycle of a worker group on its host: when its epochs begin and end, and which processes each one has.
 
-An epoch is *starting* until all its members are ready. Then it serves, until it ends for all members at once. If there
-is a warm standby (`runtime.supervisor.warm_standby`), it is promoted as soon as no member of the previous epoch can
-write to memory any more. Otherwise new processes start when all members of the previous epoch have exited.
-`core.recovery` chooses between these methods, and those that a subclass adds.
+An epoch is *starting* until all its members are ready. Then it serves, until it ends for all members at once. The
+controller begins the next one with the first method of its *ladder* that has no obstacle (`RecoveryMethod`). The last
+method, new processes, never has one.
 
-This class is the supervisor without processes, sockets and clock: `runtime.supervisor.main` adds real ones, and
-`test/kevlar_testing/sim/warm_standby_world.py` simulated ones.
+The controller is the supervisor without processes, sockets and clock: `runtime.supervisor.main` adds real ones, and
+`test/kevlar_testing/sim/group_world.py` simulated ones.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from typing import Generic, Protocol, TypeVar
@@ -21,13 +20,12 @@ import msgspec
 
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
+from sglang_kevlar.core.circuit_breaker import CircuitBreaker
 from sglang_kevlar.core.evidence import FailureFacts, Site
 from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, EpochWatch
 from sglang_kevlar.core.group_messages import GroupFormed, GroupPhase, LossKind
 from sglang_kevlar.core.heartbeat import Observation
 from sglang_kevlar.core.recovery import (
-    OFF,
-    OPERATOR,
     Method,
     Obstacle,
     Obstacles,
@@ -36,12 +34,9 @@ from sglang_kevlar.core.recovery import (
     after_failed_start,
     choose_recovery,
 )
-from sglang_kevlar.runtime.supervisor.warm_standby import WarmStandby
 
 #: the delay between the exit of a process's main thread, which a frontend may see, and the exit of the process
 _EXIT_VISIBLE_S = 0.1
-#: Killed processes are polled until they cannot run: at least this far apart, or this share of the time waited.
-_MIN_POLL_INTERVAL_S, _POLL_INTERVAL_SHARE = 0.0005, 0.01
 #: killed processes that have not exited after this long are reported
 STUCK_AFTER_S = 15.0
 #: the time between SIGTERM and SIGKILL at shutdown
@@ -50,6 +45,10 @@ _STOP_TIMEOUT_S = 5.0
 _QUIT_GRACE_S = 2.0
 #: how often a start is checked for a download or a compilation, and how much of either is not counted at most
 PROGRESS_INTERVAL_S, MAX_PROGRESS_S = 2.0, 12 * 3600.0
+#: An epoch that has served this long counts as healthy, and the method that began it as a success.
+HEALTHY_AFTER_S = 5.0
+#: A start that reuses processes may take this factor times as long as the last start of new ones, and this long anyway.
+_STARTUP_TIME_FACTOR, _MIN_REUSE_TIMEOUT_S = 3.0, 10.0
 
 
 class Running(Protocol):
@@ -58,6 +57,7 @@ class Running(Protocol):
     @property
     def pid(self) -> int: ...
     def kill(self) -> None: ...
+    def signal(self, number: int) -> None: ...
     def ending(self) -> bool: ...
     def can_run(self) -> bool: ...
     def stopped(self) -> bool: ...
@@ -108,50 +108,182 @@ class EpochEnd:
     passing: bool = False
     #: At first what the frontend, a member or another node has reported. The supervisor completes it.
     facts: FailureFacts = field(default_factory=FailureFacts)
+    #: the slots whose processes may not take part in the next epoch
+    guilty: Collection[str] = ()
+
+
+class RecoveryMethod(ABC, Generic[M]):
+    """One way to begin a group's next epoch. An instance lives as long as its controller.
+
+    When an epoch that has served ends, the controller asks the methods for their `obstacle`, the fastest first. It
+    calls `release` on those that have one, and `hold` on the first that has none. It calls that method's `begin` when
+    the epoch's members are gone, `delay` is over and `begins_at` has come. A method that finds an obstacle meanwhile
+    calls `EpochController.fall_back`. After a failed start, only the last method is left.
+    """
+
+    name: Method
+    #: False if the ranks stay as they are. The supervisor's plugins hear nothing of such a recovery: they would test
+    #: the devices beside the ranks, and take its duration for that of a start.
+    starts_ranks = True
+
+    def __init__(self, group: EpochController[M]) -> None:
+        self.group = group
+        #: counts the epochs that this method has begun in vain
+        self.breaker = CircuitBreaker()
+
+    @property
+    def processes(self) -> Iterable[M]:
+        """The processes that the method keeps outside the current epoch."""
+        return ()
+
+    # -- a recovery
+
+    @abstractmethod
+    def obstacle(self, end: EpochEnd) -> Obstacle | None:
+        """Why the method cannot follow the epoch that has ended, as far as is known yet."""
+
+    def release(self, obstacle: Obstacle) -> None:
+        """The method is passed over. Give up the processes that were kept for it."""
+
+    @abstractmethod
+    def hold(self) -> None:
+        """The method is chosen. Keep the members that it needs, and kill the others."""
+
+    def delay(self) -> float:
+        """The backoff in seconds. Each call counts as a failure."""
+        return self.group.backoff.failed(self.group.served_s or 0.0)
+
+    def describe(self, delay: float) -> str:
+        """What happens next, for the log."""
+        return f"next start in {delay:g} s"
+
+    def begins_at(self) -> float:
+        """The earliest time for `begin`. Infinite until a process has reported or exited."""
+        group = self.group
+        is_slot_unsettled = any(member.process.ending() for member in group.kept)
+        must_wait = group.terminating or group.fork_server.importing or is_slot_unsettled
+        return float("inf") if must_wait else 0.0
+
+    def late_obstacle(self) -> Obstacle | None:
+        """What has come in the way since `hold`. Asked right before `begin`."""
+        return None
+
+    @abstractmethod
+    def begin(self, now: float) -> float:
+        """Give the group its next epoch and that epoch's members. Returns the deadline for becoming ready."""
+
+    @property
+    @abstractmethod
+    def formed(self) -> GroupFormed:
+        """How the epoch that this method has begun is reported."""
+
+    def is_last_epoch_gone(self) -> bool:
+        """Whether the files and the children of the ended epoch's members can be removed now."""
+        return not self.group.members
+
+    def probation(self) -> Probation:
+        """Where the current epoch stands in the probation of this method's last recovery, if it has one."""
+        return Probation()
+
+    # -- the circuit breaker
+
+    def record(self, end: EpochEnd) -> None:
+        """An epoch that this method has begun is over."""
+        if (self.group.served_s or 0.0) >= HEALTHY_AFTER_S:
+            self.breaker.succeeded()
+        elif end.by_itself:
+            self.breaker.failed(self.group.ended_at)
+
+    @property
+    def suspended_s(self) -> float:
+        """For how much longer the circuit breaker is open."""
+        return max(0.0, self.breaker.open_until - self.group.clock())
+
+    def describe_suspension(self) -> str:
+        """A note for the log, while the circuit breaker is open."""
+        return ""
+
+    def forget(self) -> bool:
+        """Close the circuit breaker, because an operator may have fixed the cause. Returns whether it was open."""
+        was_open = self.suspended_s > 0
+        self.breaker.succeeded()
+        return was_open
+
+    def may_fix_failed_start(self) -> bool:
+        """Whether the method starts differently next time, so that a failed first start must not end the server."""
+        return False
+
+    # -- events, which all methods get, whichever has begun the epoch
+
+    def on_ready(self, now: float) -> None: ...
+
+    def on_end(self, end: EpochEnd) -> None:
+        """Called before the next method is chosen."""
+
+    def on_status(self, member: M, message: dict[str, object]) -> None: ...
+
+    def on_exit(self, member: M, how: str) -> None:
+        """A process has exited. If it is one of `processes`, forget it."""
+
+    def next_deadline(self) -> float:
+        return float("inf")
+
+    def check_deadlines(self, now: float) -> None: ...
 
 
 class EpochController(ABC, Generic[M]):
-    """Decides when epochs begin and end. A subclass carries out the decisions, and must never block on a process."""
+    """Decides when epochs begin and end. A subclass carries out the decisions, and must never block on a process.
+
+    The recovery methods use the names that have no underscore.
+    """
 
     def __init__(
         self,
         kevlar: KevlarArgs,
         slots: Sequence[str],
         *,
-        makes_next: bool,
+        ladder: Callable[[EpochController[M]], Sequence[RecoveryMethod[M]]],
+        ruled_out: Obstacles | None = None,
         fork_server: ForkServerState,
         clock: Callable[[], float],
         exit_on_failed_start: bool,
         on_device: bool = False,
     ) -> None:
-        """``slots``: the names of an epoch's members. ``makes_next``: whether the group has a warm standby.
+        """``slots``: the names of an epoch's members. ``ladder``: creates the group's recovery methods, the fastest
+        first. ``ruled_out``: why the flags allow no other method; one that is not named there counts as off.
         ``fork_server``: decides between warm and cold starts. ``clock``: monotonic seconds. ``exit_on_failed_start``:
         whether to give up if the first start fails and no other method is left. ``on_device``: whether members use a
         GPU, where their kernels may keep running until the process has exited completely.
         """
-        self._slots = tuple(slots)
-        self._clock = clock
-        self._kevlar = kevlar
-        self._fork_server = fork_server
+        self.slots = tuple(slots)
+        self.ranks = tuple(slot for slot in slots if slot.startswith("rank"))
+        self.clock = clock
+        self.kevlar = kevlar
+        self.fork_server = fork_server
         self._exit_on_failed_start = exit_on_failed_start
-        self._on_device = on_device
-        self._backoff = Backoff(kevlar.restart_backoff, kevlar.restart_backoff_max)
-        self._epoch = 0
+        self.on_device = on_device
+        self.backoff = Backoff(kevlar.restart_backoff, kevlar.restart_backoff_max)
+        self.epoch = 0
         #: members of the current epoch, by slot
-        self._members: dict[str, M] = {}
-        self._standby = WarmStandby[M](makes_next, kevlar.start_timeout)
+        self.members: dict[str, M] = {}
         #: processes that were killed but have not exited yet
-        self._terminating: list[M] = []
-        self._phase: GroupPhase = "starting"
+        self.terminating: list[M] = []
+        self.phase: GroupPhase = "starting"
         self._formed: GroupFormed = "cold"
         #: Pending failure signals, as ``name -> (deadline, cause)``. The epoch ends at the earliest deadline. If a
         #: member exits first, that exit is reported as the cause.
         self._pending_failures: dict[str, tuple[float, Callable[[], EpochEnd]]] = {}
-        self._started_at = self._ended_at = 0.0
-        #: whether the previous epoch ended by a planned restart
-        self._was_planned = False
-        #: of the recovery that is under way or was the last; empty until an epoch has served and ended
-        self._obstacles: Obstacles = {}
+        self.started_at = self.ended_at = 0.0
+        #: why the last epoch has ended
+        self.last_end = EpochEnd("")
+        #: the slots whose processes of that epoch may not take part in the next one
+        self.guilty: set[str] = set()
+        #: whether an epoch has served and ended, so that later ones are recoveries
+        self._has_lost_service = False
+        #: how many seconds the last epoch of new processes took to become ready
+        self._startup_s = 0.0
+        #: when a process outside the current epoch last failed, and so may have sent SIGQUIT
+        self._quits_ignored_at = float("-inf")
         self._cause = ""
         self._kind: LossKind | None = None
         self._ready_at: float | None = None
@@ -169,60 +301,95 @@ class EpochController(ABC, Generic[M]):
         #: when the remaining processes get SIGKILL; None until the shutdown begins
         self._stop_deadline: float | None = None
         self._exit_status = 0
-        self._prepare()
-
-    def _prepare(self) -> None:
-        """Initialize the state of a subclass. Called at the end of the constructor."""
+        self._ruled_out = ruled_out or {}
+        #: of the recovery that is under way or was the last; None also for a method that has not been asked
+        self._obstacles: Obstacles = {}
+        self._ladder = ladder(self)
+        #: the method that has begun the current epoch, or that begins the next one if it has ended
+        self.method = self._ladder[-1]
+        self._clear_obstacles()
 
     @property
-    def _ending(self) -> bool:
+    def has_ended(self) -> bool:
         """Whether the epoch is over. Some members may not have exited yet."""
-        return self._phase in ("down", "stopped")
+        return self.phase in ("down", "stopped")
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether no further epoch will begin."""
+        return self._stop_deadline is not None
+
+    @property
+    def served_s(self) -> float | None:
+        """For how many seconds the last epoch has served; None if it has not become ready."""
+        if self._ready_at is None:
+            return None
+        return (self.clock() if self.phase == "ready" else self.ended_at) - self._ready_at
+
+    @property
+    def reuse_timeout_s(self) -> float:
+        """How long a start may take if some of its processes run already. One of them may hang."""
+        return min(self.kevlar.start_timeout, max(_MIN_REUSE_TIMEOUT_S, _STARTUP_TIME_FACTOR * self._startup_s))
+
+    @property
+    def was_refused_early(self) -> bool:
+        """Whether the frontend refused the last epoch soon after its start, and so may refuse the next one too."""
+        return self.epoch == self._refused_epoch and (self.served_s or 0.0) < self.kevlar.restart_backoff_max
+
+    @property
+    def kept(self) -> list[M]:
+        """The processes that wait for a later epoch."""
+        return [member for method in self._ladder for member in method.processes]
 
     @property
     def _recovery(self) -> Recovery:
         return choose_recovery(self._obstacles)
 
-    def _rule_out(self, method: Method, obstacle: Obstacle) -> None:
-        """A method that was to apply has turned out not to."""
-        if method in self._obstacles and self._obstacles[method] is None:
-            self._obstacles[method] = obstacle
+    def _probation(self) -> Probation:
+        """Of the current epoch."""
+        return max(method.probation() for method in self._ladder)
 
     def _all(self) -> list[M]:
-        return [*self._members.values(), *self._standby.members.values(), *self._terminating]
+        return [*self.members.values(), *self.kept, *self.terminating]
 
-    def _is_standby(self, member: M) -> bool:
-        return self._standby.members.get(member.name) is member
+    def is_member(self, member: M) -> bool:
+        return self.members.get(member.name) is member
 
-    def _discard_standby(self) -> None:
-        for member in self._standby.give_up():
-            self._terminating.append(member)
+    def fill(self, kept: dict[str, M], arguments: Sequence[str] = ()) -> None:
+        """Let the ``kept`` processes join the epoch that has begun, and new ones in the other slots.
+
+        ``arguments``: for the command lines of new ranks.
+        """
+        for slot in self.slots:
+            self.members[slot] = kept.get(slot) or self.new_member(slot, arguments if slot in self.ranks else ())
+            self.join(self.members[slot])
+
+    def terminate(self, members: Iterable[M]) -> None:
+        """Kill processes that are no longer members, or that a method no longer keeps."""
+        for member in members:
+            self.terminating.append(member)
             member.process.kill()
 
     # -- hooks for subclasses
 
     @abstractmethod
-    def _new_member(self, slot: str) -> M:
-        """Start a process for a slot."""
+    def new_member(self, slot: str, arguments: Sequence[str] = ()) -> M:
+        """Start a process for a slot, with further ``arguments`` on its command line. Raises OSError."""
 
     @abstractmethod
-    def _join(self, member: M) -> None:
+    def join(self, member: M) -> None:
         """Order a process to join the epoch that has begun."""
-
-    @abstractmethod
-    def _promote_member(self, member: M) -> None:
-        """Tell a member of the warm standby that it is promoted."""
 
     @abstractmethod
     def _read_status(self, member: M) -> None:
         """Handle the status messages that a process has sent since the last call."""
 
     @abstractmethod
-    def _log(self, text: str) -> None: ...
+    def log(self, text: str) -> None: ...
 
     @abstractmethod
-    def _begin_epoch(self, ahead: bool = False) -> int:
-        """Begin a new epoch, and return its number. `_join` then adds its members. Raises OSError.
+    def begin_epoch(self, ahead: bool = False) -> int:
+        """Begin a new epoch, and return its number. `join` then adds its members. Raises OSError.
 
         ``ahead``: the epoch is a warm standby, whose ranks wait before they touch the memory of the serving epoch.
         """
@@ -231,16 +398,8 @@ class EpochController(ABC, Generic[M]):
         """Whether a download or a compilation has progressed since the last call."""
         return False
 
-    def _why_no_standby(self) -> str:
-        """Why a warm standby cannot be started now; empty if it can."""
-        return ""
-
-    def _why_state_is_unusable(self, permanent_only: bool = False) -> str:
-        """Why a warm standby cannot adopt this epoch's state; empty if it can.
-
-        ``permanent_only``: ignore reasons that will pass.
-        """
-        return ""
+    def _on_ranks_lost(self, end: EpochEnd) -> None:
+        """The next epoch will not have this one's ranks as they are. Called once, before such a method is asked."""
 
     @abstractmethod
     def _on_ready(self) -> None:
@@ -253,7 +412,7 @@ class EpochController(ABC, Generic[M]):
         """
 
     @abstractmethod
-    def _report(self) -> None:
+    def report(self) -> None:
         """Report the group's state to the frontend."""
 
     @abstractmethod
@@ -268,191 +427,147 @@ class EpochController(ABC, Generic[M]):
 
     def _start_at(self) -> float:
         """When the next epoch may start, as far as is known now."""
-        if self._members or self._stop_deadline is not None:
+        if self.members or self.is_stopping:
             return float("inf")
-        if self._standby.members and self._on_device:
-            return float("inf") if self._terminating else self._next_start  # called again when a process has exited
-        if self._standby.members:
-            # A process with much memory takes long to exit. But it writes nothing once none of its threads can run.
-            quiet = not any(member.process.can_run() for member in self._terminating)
-            now = self._clock()
-            return (
-                self._next_start
-                if quiet
-                else now + max(_MIN_POLL_INTERVAL_S, _POLL_INTERVAL_SHARE * (now - self._ended_at))
-            )
-        return float("inf") if self._terminating or self._fork_server.importing else self._next_start
+        return max(self._next_start, self.method.begins_at())
 
     def _next_deadline(self) -> float:
         """When `_check_deadlines` has to be called at the latest."""
         deadlines = [
             self._start_at(),
             self._stuck_report_at,
-            self._standby.late,
+            *(method.next_deadline() for method in self._ladder),
             *(at for at, _ in self._pending_failures.values()),
         ]
-        if self._phase == "ready" and not self._fork_server.importing:
-            deadlines.append(self._standby.due)
-        if self._phase == "starting":
-            deadlines += [self._start_deadline, self._clock() + HEALTHY_POLL_INTERVAL_S]
+        if self.phase == "starting":
+            deadlines += [self._start_deadline, self.clock() + HEALTHY_POLL_INTERVAL_S]
         if self._stop_deadline is not None:
             deadlines.append(self._stop_deadline)
         return min(deadlines)
 
     def _check_deadlines(self) -> None:
-        now = self._clock()
-        if self._phase == "starting":
+        now = self.clock()
+        if self.phase == "starting":
             self._check_start_deadline(now)
-        if self._phase == "starting":
+        if self.phase == "starting":
             self._check_for_stopped_processes(now)
         for at, end in sorted(self._pending_failures.values(), key=itemgetter(0))[:1]:
             if now >= at:
-                self._end_epoch(end())
+                self.end_epoch(end())
         if now >= self._stuck_report_at:
             self._report_stuck_processes()
-        self._check_standby(now)
+        for method in self._ladder:
+            method.check_deadlines(now)
         if self._stop_deadline is not None and now >= self._stop_deadline:
             for member in self._all():
                 member.process.kill()
             self._stop_deadline = float("inf")
 
     def _check_start_deadline(self, now: float) -> None:
-        unchecked_s = now - max(self._progress_checked_at, self._started_at)
+        unchecked_s = now - max(self._progress_checked_at, self.started_at)
         if unchecked_s >= PROGRESS_INTERVAL_S:
             self._progress_checked_at = now
-            if now - self._started_at < MAX_PROGRESS_S and self._is_start_progressing():
+            may_be_extended = self.method.starts_ranks and now - self.started_at < MAX_PROGRESS_S
+            if may_be_extended and self._is_start_progressing():
                 self._start_deadline += unchecked_s
         if now < self._start_deadline:
             return
         # The supervisor itself may have been stopped, so first read the messages that arrived in time.
-        for member in list(self._members.values()):
+        for member in list(self.members.values()):
             self._read_status(member)
-        if self._phase == "starting":
-            late = [m.name for m in self._members.values() if not m.ready]
-            self._end_epoch(EpochEnd(f"{', '.join(late)} not ready after {now - self._started_at:.0f} s"))
+        if self.phase == "starting":
+            late = [m.name for m in self.members.values() if not m.ready]
+            self.end_epoch(EpochEnd(f"{', '.join(late)} not ready after {now - self.started_at:.0f} s"))
 
     def _check_for_stopped_processes(self, now: float) -> None:
         """The frontend detects stopped processes in a serving group. During startup, the supervisor does."""
-        stopped = {m.name: m.process.times_run() for m in self._members.values() if m.process.stopped()}
+        stopped = {m.name: m.process.times_run() for m in self.members.values() if m.process.stopped()}
         seen = Observation({}, frozenset(stopped), runs=stopped)
         if (loss := self._start_watch.observe(seen, now)) is not None:
-            self._end_epoch(EpochEnd(loss.cause, by_itself=False))
+            self.end_epoch(EpochEnd(loss.cause, by_itself=False))
 
-    def _check_standby(self, now: float) -> None:
-        if (
-            self._phase == "ready"
-            and self._standby.members
-            and (why := self._why_state_is_unusable(permanent_only=True))
-        ):
-            self._postpone_standby(why, now)  # it would hold memory for nothing
-        if now >= self._standby.late:
-            self._postpone_standby(f"its processes were not ready after {self._kevlar.start_timeout:g} s", now)
-        if self._phase == "ready" and not self._fork_server.importing and now >= self._standby.due:
-            self._start_standby(now)
+    # -- the ladder
+
+    def _clear_obstacles(self) -> None:
+        self._obstacles = {**self._ruled_out, **dict.fromkeys(method.name for method in self._ladder[:-1])}
+
+    def rule_out(self, obstacle: Obstacle) -> None:
+        """Record why the chosen method has failed. The first reason counts."""
+        self._obstacles[self.method.name] = self._obstacles[self.method.name] or obstacle
+
+    def _choose_method(self, candidates: Sequence[RecoveryMethod[M]], has_lost_ranks: bool) -> None:
+        """Take the first candidate that has no obstacle. ``has_lost_ranks``: `_on_ranks_lost` was called already."""
+        for method in candidates:
+            if method.starts_ranks and not has_lost_ranks:
+                has_lost_ranks = True
+                self._on_ranks_lost(self.last_end)
+            obstacle = self._obstacles.get(method.name) or method.obstacle(self.last_end)
+            if obstacle is None:
+                self.method = method
+                return
+            self._obstacles[method.name] = obstacle
+            method.release(obstacle)
+
+    def _step_down(self, obstacle: Obstacle) -> None:
+        self.rule_out(obstacle)
+        self._choose_method(self._ladder[self._ladder.index(self.method) :], self.method.starts_ranks)
+
+    def fall_back(self, obstacle: Obstacle) -> None:
+        """The method that holds the ended epoch's members cannot begin. Hand them to a slower one."""
+        self._step_down(obstacle)
+        if self.epoch != self._urgent_epoch:
+            self._next_start = self.ended_at + self.method.delay()
+        self._stuck_report_at = self.clock() + STUCK_AFTER_S
+        self.method.hold()
 
     # -- an epoch begins
 
     def _start(self) -> None:
-        assert not self._members, f"epoch {self._epoch} is not over"
-        if self._standby.members and (why := self._why_not_promotable()):
-            self._log(f"warm standby epoch {self._standby.number} is not promoted: {why}")
-            self._rule_out("standby", Obstacle("unavailable", why))
-            self._discard_standby()
-            return
-        now = self._started_at = self._clock()
-        self._phase, self._ready_at = "starting", None
+        assert not self.members, f"epoch {self.epoch} is not over"
+        while (obstacle := self.method.late_obstacle()) is not None:
+            self._step_down(obstacle)
+            if self.terminating:
+                return
+        now = self.started_at = self.clock()
+        self.phase, self._ready_at = "starting", None
         self._stuck_report_at, self._stuck_text = float("inf"), ""
-        self._start_watch = EpochWatch(self._kevlar, now)
-        if self._standby.members:
-            self._promote_standby(now)
-        else:
-            self._rule_out("standby", Obstacle("unavailable", "it has failed before its promotion"))
-            self._start_new_processes(now)
-        self._report()
-
-    def _start_new_processes(self, now: float) -> None:
-        self._standby.on_new_processes()
-        self._epoch = self._begin_epoch()
-        self._fork_server.begin()
-        self._start_deadline = now + self._kevlar.start_timeout
-        for slot in self._slots:
-            self._members[slot] = self._new_member(slot)
-            self._join(self._members[slot])
-
-    def _start_standby(self, now: float) -> None:
-        """Start the processes of a warm standby, and let them join its epoch."""
-        if why := self._why_no_standby():
-            self._postpone_standby(why, now)
-            return
-        members: dict[str, M] = {}
-        try:
-            self._standby.begin(self._begin_epoch(ahead=True), members, now)
-            self._fork_server.begin()
-            for slot in self._slots:
-                members[slot] = self._new_member(slot)
-        except OSError as error:  # out of processes or disk space; the group serves without a standby
-            self._postpone_standby(str(error), now)
-            return
-        for member in members.values():
-            self._join(member)
-
-    def _postpone_standby(self, why: str, now: float) -> None:
-        if self._standby.should_log():
-            self._log(f"no warm standby for now: {why}")
-        if self._standby.members:
-            self._standby.failed_at = now
-            self._discard_standby()
-            self._report()
-        self._standby.fail(now)
-
-    def _promote_standby(self, now: float) -> None:
-        """Promote the warm standby to the current epoch."""
-        self._start_deadline = now + self._standby.promotion_timeout
-        self._epoch, self._members = self._standby.take()
-        self._log(f"epoch {self._epoch} takes over, {1e3 * (now - self._ended_at):.0f} ms after the last one ended")
-        for member in self._members.values():
-            self._promote_member(member)
+        self._start_watch = EpochWatch(self.kevlar, now)
+        self._start_deadline = self.method.begin(now)
+        self.report()
 
     # -- status messages of members
 
     def _on_status(self, member: M, message: dict[str, object]) -> None:
-        ours = self._members.get(member.name) is member
         status = message.get("status")
-        if status in ("error", "not now") and ours and not self._ending:
+        if status in ("error", "not now") and self.is_member(member) and not self.has_ended:
             cause = f"{member.name} failed to start: {message.get('error', 'unknown error')}"
-            self._end_epoch(EpochEnd(cause, facts=msgspec.convert(message.get("facts", {}), FailureFacts)))
-        elif status == "error" and not ours:
+            self.end_epoch(EpochEnd(cause, facts=msgspec.convert(message.get("facts", {}), FailureFacts)))
+        elif status == "error" and not self.is_member(member):
             who = f"{member.name} (pid {member.process.pid}), which does not serve"
-            self._log(f"{who}: {message.get('error', 'unknown error')}")
-            if self._is_standby(member):
-                self._on_standby_failed()
-        elif status == "not now" and self._is_standby(member):
-            self._postpone_standby(str(message.get("error", "")), self._clock())
-        elif status in ("waits", "ready") and self._is_standby(member):
-            self._standby.arrive(member.name)
-            if self._standby.is_complete:
-                self._report()
-        elif status == "ready" and not self._ending:
+            self.log(f"{who}: {message.get('error', 'unknown error')}")
+        elif status == "ready":
             self._ready_if_all()
+        for method in self._ladder:
+            method.on_status(member, message)
 
     def _all_ready(self) -> bool:
-        return all(m.ready for m in self._members.values())
+        return all(m.ready for m in self.members.values())
 
     def _ready_if_all(self) -> None:
-        if self._phase == "starting" and self._members and self._all_ready():
-            self._become_ready(self._clock())
+        if self.phase == "starting" and self.members and self._all_ready():
+            self._become_ready(self.clock())
 
     def _become_ready(self, now: float) -> None:
-        self._phase, self._ready_at, self._formed = "ready", now, self._how_formed()
-        self._standby.serves(now, now - self._started_at)
-        self._fork_server.succeeded()
-        self._report()
+        self.phase, self._ready_at, self._formed = "ready", now, self.method.formed
+        if self.method is self._ladder[-1]:
+            self._startup_s = now - self.started_at
+        for method in self._ladder:
+            method.on_ready(now)
+        self.fork_server.succeeded()
+        self.report()
         self._on_ready()
         self._exit_on_failed_start = False
-        self._gone_if_empty()
-
-    def _how_formed(self) -> GroupFormed:
-        return "ahead" if self._standby.was_promoted else "warm" if self._fork_server.warm else "cold"
+        self.clean_up_if_gone()
 
     # -- an epoch ends
 
@@ -461,166 +576,90 @@ class EpochController(ABC, Generic[M]):
 
         ``by_itself``: it was not killed. ``hopeless``: its exit status says that every start will fail.
         """
-        if self._members.get(member.name) is member:
+        if self.is_member(member):
             if hopeless:
                 self._exit_status = EXIT_CONFIG
-            if not self._ending:
-                self._end_epoch(EpochEnd(how, by_itself=by_itself))
-        self._remove(member, how)
+            if not self.has_ended:
+                self.end_epoch(EpochEnd(how, by_itself=by_itself))
+        for method in self._ladder:
+            method.on_exit(member, how)
+        if self.is_member(member):
+            del self.members[member.name]
+        elif member in self.terminating:
+            self.terminating.remove(member)
 
-    def _remove(self, member: M, how: str) -> None:
-        """Forget a process that has exited."""
-        if self._members.get(member.name) is member:
-            del self._members[member.name]
-        elif self._is_standby(member):
-            if self._stop_deadline is None:
-                self._log(f"{how}: it belonged to the warm standby, which is restarted")
-            self._on_standby_failed()
-            del self._standby.members[member.name]
-            self._discard_standby()
-            self._standby.fail(self._standby.failed_at)
-            self._report()
-        else:
-            self._terminating.remove(member)
-
-    def _on_standby_failed(self) -> None:
-        """A member of the warm standby has failed. Its SIGQUIT must not end the serving epoch."""
-        self._standby.failed_at = self._clock()
-        self._pending_failures.pop("quit", None)
-
-    def _on_ending(self, member: M, how: str, *, by_itself: bool) -> None:
-        """A process has begun to exit. A warm standby need not wait until the exit is complete."""
-        ours = self._members.get(member.name) is member and self._phase == "ready"
-        if ours and self._standby.members and not self._why_not_promotable():
-            self._end_epoch(EpochEnd(how, by_itself=by_itself))
-
-    def _gone_if_empty(self) -> None:
-        if self._standby.was_promoted and self._phase == "ready" and not self._terminating:
-            self._on_epoch_gone()  # the epoch that the standby replaced
-        if not self._members and self._standby.members and self._on_device and not self._terminating:
-            self._on_epoch_gone()  # so that the children of dead members are gone before the promotion
-        if not self._members and not self._standby.members:
+    def clean_up_if_gone(self) -> None:
+        """Call this when a process has exited or has left its epoch."""
+        if self.method.is_last_epoch_gone():
             self._on_epoch_gone()
+        if not self.members and (self._exit_status or self.is_stopping):
+            for member in self.kept:
+                member.process.kill()
 
-    def _end_epoch(self, end: EpochEnd) -> None:
+    def end_epoch(self, end: EpochEnd) -> None:
         """The group is lost: report to the frontend, kill what must not survive, and schedule the next start."""
-        now = self._ended_at = self._clock()
-        served = self._phase == "ready"
-        self._was_planned = end.planned
-        self._phase, self._cause, self._kind = "down", end.cause, end.kind
+        now = self.ended_at = self.clock()
+        self.last_end, self.guilty = end, set(end.guilty)
+        if self.phase == "ready":
+            self._has_lost_service = True
+            self._clear_obstacles()
+        else:
+            self._obstacles = after_failed_start(self._obstacles, end.cause)
+        self.phase, self._cause, self._kind = "down", end.cause, end.kind
         self._pending_failures.clear()
-        notes = self._record_outcome(end, now)
-        self._obstacles = self._find_obstacles(end) if served else after_failed_start(self._obstacles, end.cause)
-        promotes = self._recovery.method == "standby"
-        obstacle = self._obstacles.get("standby")
-        if served and not end.planned and self._standby.members and obstacle is not None:
-            notes.append(f"warm standby epoch {self._standby.number} is not promoted: {obstacle.text}")
-        if not promotes:
-            self._discard_standby()
-        at_once = end.planned or self._epoch == self._urgent_epoch or (promotes and not self._was_refused_early())
-        delay = 0.0 if at_once else self._delay()
+        notes = self._record_outcome(end)
+        self._choose_method(self._ladder, has_lost_ranks=False)
+        delay = 0.0 if end.planned or self.epoch == self._urgent_epoch else self.method.delay()
         self._next_start, self._stuck_report_at = now + delay, now + STUCK_AFTER_S
         if end.kind is not None:
             # Report this before others see processes exit, or they would take those exits for the cause.
             self._report_first()
-        self._dismiss(now)
-        then = self._what_next(delay)
-        if self._standby.members:
-            then = f"promoting warm standby epoch {self._standby.number}" + (f" in {delay:g} s" if delay else "")
-        self._log(f"epoch {self._epoch} ended: {end.cause}; {'; '.join([then, *notes])}")
+        self.method.hold()
+        self.log(f"epoch {self.epoch} ended: {end.cause}; {'; '.join([self._what_next(delay), *notes])}")
         if self._exit_on_failed_start and self._ready_at is None and not self._has_fallback(end):
             self._exit_status = self._exit_status or EXIT_FAILED_START
-        if promotes:
-            self._terminating += self._members.values()
-            self._members = {}
-        self._report()
+        self.report()
 
-    def _find_obstacles(self, end: EpochEnd) -> Obstacles:
-        """After an epoch that has served. A method that is left out is off."""
-        return {"standby": self._standby_obstacle(end), "reset": self._fixed_reset_obstacle() or OFF}
-
-    def _standby_obstacle(self, end: EpochEnd) -> Obstacle | None:
-        if end.planned and self._standby.is_wanted:
-            return OPERATOR
-        if not self._standby.members:
-            return self._standby.why_absent(self._ended_at)
-        why = self._why_not_promotable()
-        return Obstacle("unavailable", why) if why else None
-
-    def _fixed_reset_obstacle(self) -> Obstacle | None:
-        """Why this group never resets; None if its flags allow that."""
-        return OFF
-
-    def _dismiss(self, now: float) -> None:
-        """Kill the members of the epoch."""
-        for member in self._members.values():
-            member.process.kill()
+    def _record_outcome(self, end: EpochEnd) -> list[str]:
+        """Tell the methods and their circuit breakers. Returns the consequences, for the log."""
+        self.method.record(end)
+        if end.planned:
+            # An operator usually restarts a group after a repair, so retry the methods that had failed.
+            were_open = [method.forget() for method in self._ladder]
+            notes = ["restart methods that had failed are enabled again"] if any(were_open) else []
+        else:
+            notes = [method.describe_suspension() for method in self._ladder if method.suspended_s]
+        for method in self._ladder:
+            method.on_end(end)
+        return list(filter(None, notes))
 
     def _report_stuck_processes(self) -> None:
         """Report killed processes that do not exit, as when they wait in the kernel for a disk or a GPU."""
         self._stuck_report_at = float("inf")
-        stuck = [
-            f"{member.name} (pid {member.process.pid})" for member in (*self._members.values(), *self._terminating)
-        ]
-        if stuck and self._phase == "down":
+        stuck = [f"{member.name} (pid {member.process.pid})" for member in (*self.members.values(), *self.terminating)]
+        if stuck and self.phase == "down":
             self._stuck_text = f"{', '.join(stuck)} was killed but has not exited, which delays the next start"
-            self._log(self._stuck_text)
-            self._report()
+            self.log(self._stuck_text)
+            self.report()
 
     def _what_next(self, delay: float) -> str:
-        return f"next start in {delay:g} s"
-
-    def _why_not_promotable(self) -> str:
-        """Why the warm standby cannot be promoted; empty if it can."""
-        waiting = [member.process for member in self._standby.members.values()]
-        held_up = any(process.stopped() or process.ending() for process in waiting)
-        return "one of its processes is stopped or exiting" if held_up else self._why_state_is_unusable()
-
-    def _served_for(self) -> float | None:
-        """For how many seconds the last epoch served; None if it never became ready."""
-        return None if self._ready_at is None else self._ended_at - self._ready_at
-
-    def _probation(self) -> Probation:
-        """Of the current epoch."""
-        return Probation()
-
-    def _was_refused_early(self) -> bool:
-        """Whether the frontend refused the last epoch soon after its start, and so may refuse the next one too."""
-        return self._epoch == self._refused_epoch and (self._served_for() or 0.0) < self._kevlar.restart_backoff_max
-
-    def _record_outcome(self, end: EpochEnd, now: float) -> list[str]:
-        """Record the outcome in the circuit breakers of the restart methods. Returns the consequences, for the log."""
-        if self._ready_at is None and not end.planned and end.by_itself and self._how_formed() in ("warm", "cold"):
-            self._fork_server.failed()
-        self._standby.ended(self._served_for(), end.by_itself, now)
-        if end.planned:
-            # An operator usually restarts a group after a repair, so retry the methods that had failed.
-            return ["restart methods that had failed are enabled again"] if self._forget_failures(now) else []
-        return self._standby.breaker_notes(now)
-
-    def _forget_failures(self, now: float) -> bool:
-        """Reset all circuit breakers. Returns whether any was open."""
-        return any([self._fork_server.forget(), self._standby.forget(now)])
-
-    def _delay(self) -> float:
-        """Seconds until new processes start."""
-        return self._backoff.failed(self._served_for() or 0.0)
+        return self.method.describe(delay)
 
     def _has_fallback(self, end: EpochEnd) -> bool:
         """Whether a retry may succeed although the first start failed."""
-        return end.passing or self._fork_server.suspect
+        return end.passing or self.method.may_fix_failed_start()
 
     # -- external events
 
     def _on_kill_order(self, epoch: int, cause: str, planned: bool, site: Site = "rank") -> None:
         """The frontend has declared an epoch lost, or an operator has asked for a restart."""
-        if epoch != self._epoch or not self._members or self._ending:
+        if epoch != self.epoch or not self.members or self.has_ended:
             return
         if planned:
-            self._end_epoch(EpochEnd(cause, planned=True, by_itself=False))
+            self.end_epoch(EpochEnd(cause, planned=True, by_itself=False))
         else:
             # The frontend often reacts to a crash that the supervisor sees a little later, with a more precise cause.
-            self._end_soon("order", _EXIT_VISIBLE_S, lambda: replace(self._given_up(cause), facts=FailureFacts(site)))
+            self.end_soon("order", _EXIT_VISIBLE_S, lambda: replace(self._given_up(cause), facts=FailureFacts(site)))
 
     def _on_refused(self, epoch: int) -> None:
         """The frontend cannot use ``epoch``, although its processes are ready. A kill order follows."""
@@ -628,37 +667,46 @@ class EpochController(ABC, Generic[M]):
 
     def _skip_backoff(self, epoch: int) -> None:
         """Requests are waiting for this group, whose ``epoch`` has ended or is about to, and had made progress."""
-        if epoch != self._epoch or epoch == self._urgent_epoch:
+        if epoch != self.epoch or epoch == self._urgent_epoch:
             return
         self._urgent_epoch = epoch
-        if self._phase == "down" and self._next_start > self._clock():
-            self._next_start = self._clock()
-            self._log("starting without backoff, because requests wait and no other group serves")
+        if self.phase == "down" and self._next_start > self.clock():
+            self._next_start = self.clock()
+            self.log("starting without backoff, because requests wait and no other group serves")
 
     def _on_quit(self) -> None:
         """A member has sent SIGQUIT, which asks to stop the whole group."""
         # SGLang's scheduler also sends it when it cannot start, and when it loses another rank. So attribute it to a
         # standby member that has just failed, or to a member of the previous epoch that has not exited yet.
-        from_other_epoch = bool(self._terminating) or self._clock() - self._standby.failed_at < _QUIT_GRACE_S
-        if self._members and not self._ending and not from_other_epoch:
-            self._end_soon("quit", _QUIT_GRACE_S, lambda: EpochEnd(self._quit_cause()))
+        from_other_epoch = bool(self.terminating) or self.clock() - self._quits_ignored_at < _QUIT_GRACE_S
+        if self.members and not self.has_ended and not from_other_epoch:
+            self.end_soon("quit", _QUIT_GRACE_S, lambda: EpochEnd(self._quit_cause()))
 
-    def _end_soon(self, name: str, seconds: float, end: Callable[[], EpochEnd]) -> None:
-        self._pending_failures.setdefault(name, (self._clock() + seconds, end))
+    def ignore_quits(self, also_pending: bool) -> None:
+        """A process outside the current epoch has failed. Its SIGQUIT must not end this epoch."""
+        self._quits_ignored_at = self.clock()
+        if also_pending:
+            self._pending_failures.pop("quit", None)
+
+    def end_soon(self, name: str, seconds: float, end: Callable[[], EpochEnd]) -> None:
+        """End the epoch after ``seconds``, unless it ends earlier for a cause that says more."""
+        self._pending_failures.setdefault(name, (self.clock() + seconds, end))
 
     def _given_up(self, cause: str) -> EpochEnd:
-        return EpochEnd(cause, by_itself=False)
+        # When several members hang, the cause is unknown. But members that are stopped or exiting can be identified.
+        guilty = [m.name for m in self.members.values() if m.process.stopped() or m.process.ending()]
+        return EpochEnd(cause, by_itself=False, guilty=guilty or list(self.members))
 
     def _on_shutdown(self) -> None:
         if self._stop_deadline is None:
-            self._stop_deadline = self._clock() + _STOP_TIMEOUT_S
+            self._stop_deadline = self.clock() + _STOP_TIMEOUT_S
             self._stop()
 
     def _finished(self) -> bool:
-        return not self._all() and (self._stop_deadline is not None or self._exit_status != 0)
+        return not self._all() and (self.is_stopping or self._exit_status != 0)
 
     def _stop(self) -> None:
-        self._phase, self._cause, self._kind = "stopped", "shutdown", None
+        self.phase, self._cause, self._kind = "stopped", "shutdown", None
         self._pending_failures.clear()
-        for member in self._standby.members.values():
+        for member in self.kept:
             member.process.kill()  # it has nothing to finish

@@ -46,7 +46,7 @@ from sglang_kevlar.core.group_messages import (
     KillGroupMessage,
     ProcessRef,
 )
-from sglang_kevlar.core.recovery import OFF, Obstacle
+from sglang_kevlar.core.recovery import Obstacle, Obstacles
 from sglang_kevlar.runtime.monitor.failure_watch import FailureWatch
 from sglang_kevlar.runtime.processes.linux import adopt_orphans, identify
 from sglang_kevlar.runtime.processes.process import DUMP_STACKS, forget, reap_adopted, record
@@ -55,14 +55,16 @@ from sglang_kevlar.runtime.processes.shutdown import SIGNAL_GRACE_S, Stage
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor import group_files
 from sglang_kevlar.runtime.supervisor.commands import Commands, engine_commands, meeting_port
-from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd
+from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd, RecoveryMethod
 from sglang_kevlar.runtime.supervisor.forkserver_client import ForkServerClient
 from sglang_kevlar.runtime.supervisor.member import EarlyEnds, Member
+from sglang_kevlar.runtime.supervisor.new_processes import NewProcesses
 from sglang_kevlar.runtime.supervisor.orders import Order, Rendezvous
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
 from sglang_kevlar.runtime.supervisor.standby_capacity import why_no_capacity
 from sglang_kevlar.runtime.supervisor.start_progress import StartProgress
 from sglang_kevlar.runtime.supervisor.stderr import PassThrough
+from sglang_kevlar.runtime.supervisor.warm_standby import WarmStandby
 from sglang_kevlar.runtime.switch_files import SwitchFiles
 
 #: After these signals, a GPU may have written to arbitrary memory.
@@ -73,6 +75,9 @@ _REPORT_DELIVERY_S = 0.05
 _STACKS_WITHIN_S = 0.3
 #: How long killed members may delay a new plan. A rank on a dead GPU may never exit.
 _NEW_PLAN_TIMEOUT_S = 10.0
+
+#: creates the recovery methods that follow the warm standby, the fastest first
+MakeMethods = Callable[[EpochController[Member]], Sequence[RecoveryMethod[Member]]]
 
 
 class NewPlanError(Exception):
@@ -97,11 +102,12 @@ class Supervisor(EpochController[Member]):
         status: StatusWriter | None = None,
         exit_on_failed_start: bool = False,
         plugins: Sequence[type[SupervisorPlugin]] = (),
+        methods: MakeMethods = lambda group: [NewProcesses(group)],
     ) -> None:
         """``commands``: the command line of each member. ``meet``: returns the rendezvous address of the next epoch.
         ``fork_server``: the command line of the fork server, or a predecessor's; None for cold starts only. ``status``:
         the pipe to the launcher. ``exit_on_failed_start``: see `EpochController`. ``plugins``: the features' classes,
-        which are instantiated here and called in this order.
+        which are instantiated here and called in this order. ``methods``: see `MakeMethods`.
         """
         os.environ.update(plan.rank_environment)  # for the fork server, and for cold starts
         self._paths = paths
@@ -137,7 +143,7 @@ class Supervisor(EpochController[Member]):
         self._handlers: dict[object, Callable[[], None]] = {}
         self._poller = zmq.Poller()
         self._terminal = PassThrough()
-        loop = self._log, self._watch, self._unwatch
+        loop = self.log, self._watch, self._unwatch
         if isinstance(fork_server, ForkServerClient):
             self._forks = fork_server
             self._forks.hand_to(*loop)
@@ -146,17 +152,22 @@ class Supervisor(EpochController[Member]):
         context = SupervisorContext(paths, plan, group)
         self._plugins = [plugin(context) for plugin in plugins]
         self._early = EarlyEnds(self._watch, self._unwatch, self._on_early_end)
+        self._standby = WarmStandby(self, self._promote_member, self._why_state_is_unusable, self._why_no_capacity)
+        ruled_out: Obstacles = {}
+        if plan.why_no_reset and not plan.makes_next:
+            ruled_out["reset"] = Obstacle("unsupported", plan.why_no_reset)
         super().__init__(
             plan.kevlar,
             list(commands),
-            makes_next=plan.makes_next,
+            ladder=lambda group: [self._standby, *methods(group)] if plan.makes_next else methods(group),
+            ruled_out=ruled_out,
             fork_server=self._forks,
             clock=clock.monotonic,
             exit_on_failed_start=exit_on_failed_start,
             on_device=plan.on_device,
         )
         if plan.why_idle:
-            self._phase, self._cause, self._next_start = "down", plan.why_idle, float("inf")
+            self.phase, self._cause, self._next_start = "down", plan.why_idle, float("inf")
         self._connect()
         self._wakeup = self._catch_signals()
 
@@ -170,7 +181,7 @@ class Supervisor(EpochController[Member]):
         self._clean_up()  # in case an earlier supervisor was killed, and left processes
         group_files.remove_of_all_processes(self._plan.launch_id, self._group)
         group_files.remove(self._paths, self._plan.launch_id, self._group)
-        self._epoch = group_files.read_epoch(self._paths, self._group)
+        self.epoch = group_files.read_epoch(self._paths, self._group)
         adopt_orphans()
         while not self._finished() and clock.monotonic() < self._new_plan_deadline:
             self._poll_other_nodes()
@@ -184,7 +195,7 @@ class Supervisor(EpochController[Member]):
                 self._start()
             self._early.step()
             if now >= self._next_report:
-                self._report()
+                self.report()
             for source, _ in self._poller.poll(self._timeout_ms()):
                 # An earlier handler in this loop iteration may have removed this one.
                 if (handler := self._handlers.get(source)) is not None:
@@ -193,8 +204,8 @@ class Supervisor(EpochController[Member]):
             self._check_deadlines()
         if not (hands_over := self._can_hand_over()):
             self._forks.end()
-        self._phase = "stopped"
-        self._report()
+        self.phase = "stopped"
+        self.report()
         self._disconnect()
         if hands_over:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)  # until the successor handles it
@@ -212,9 +223,9 @@ class Supervisor(EpochController[Member]):
 
     def _stop_for_new_plan(self, now: float) -> None:
         self._exit_status, self._new_plan_deadline = EXIT_NEW_PLAN, now + _NEW_PLAN_TIMEOUT_S
-        if self._members and not self._ending:
-            self._end_epoch(EpochEnd("it moves to other devices", planned=True, by_itself=False, kind="operator"))
-        self._discard_standby()
+        if self.members and not self.has_ended:
+            self.end_epoch(EpochEnd("it moves to other devices", planned=True, by_itself=False, kind="operator"))
+        self._standby.discard()
         self._stop_deadline = now
 
     def _poll_other_nodes(self) -> None:
@@ -234,31 +245,28 @@ class Supervisor(EpochController[Member]):
 
     # -- one epoch
 
-    def _begin_epoch(self, ahead: bool = False) -> int:
+    def begin_epoch(self, ahead: bool = False) -> int:
         epoch = group_files.next_epoch(self._paths, self._group)
         meeting = self._meet()
-        afresh = self._was_planned and not ahead
+        afresh = self.last_end.planned and not ahead
         worn_s = self._probation().worn_s
         self._order = Order(epoch, meeting.port, meeting.host, afresh=afresh, ahead=ahead, worn_s=worn_s)
         return epoch
 
-    def _why_no_standby(self) -> str:
-        return self._why_state_is_unusable() or why_no_capacity(self._paths, self._plan, self._group)
+    def _why_no_capacity(self) -> str:
+        return why_no_capacity(self._paths, self._plan, self._group)
 
     def _why_state_is_unusable(self, permanent_only: bool = False) -> str:
         return next(filter(None, (plugin.why_state_is_unusable(permanent_only) for plugin in self._plugins)), "")
 
-    def _join(self, member: Member) -> None:
+    def join(self, member: Member) -> None:
         member.join(self._order)
 
     def _promote_member(self, member: Member) -> None:
         member.promote(replace(self._order, ahead=False))
 
-    def _start_process(self, slot: str) -> Member:
-        return Member(slot, self._commands[slot], self._forks)
-
-    def _new_member(self, slot: str) -> Member:
-        member = self._start_process(slot)
+    def new_member(self, slot: str, arguments: Sequence[str] = ()) -> Member:
+        member = Member(slot, [*self._commands[slot], *arguments], self._forks)
         record(self._paths.processes, f"g{self._group}.{member.record_name}", member.process.identity)
         self._watch(member.process.exit_fd, partial(self._on_exit, member))
         self._watch(member.ready_fd, partial(self._read_status, member))
@@ -272,33 +280,26 @@ class Supervisor(EpochController[Member]):
             self._unwatch(member.ready_fd)
 
     def _become_ready(self, now: float) -> None:
-        self._slowest_start_s = max(self._slowest_start_s, now - self._started_at)
-        pids = {name: member.process.pid for name, member in self._members.items()}
-        self._failure_watch = FailureWatch(self._paths, self._group, self._epoch, pids)
+        self._slowest_start_s = max(self._slowest_start_s, now - self.started_at)
+        pids = {name: member.process.pid for name, member in self.members.items()}
+        self._failure_watch = FailureWatch(self._paths, self._group, self.epoch, pids)
         super()._become_ready(now)
 
     def _on_ready(self) -> None:
         self._progress = StartProgress(os.getpid())
-        for each in self._members.values():
+        for each in self.members.values():
             each.stderr.forget()
         if self._plan.makes_next:
-            self._early.begin(self._members.values())
+            self._early.begin(self.members.values())
         if self._status is not None:
             self._status.send({"status": "ready"})
-        self._tell_plugins_of_start()
+        if self.method.starts_ranks:
+            for plugin in self._plugins:
+                plugin.on_ready(clock.monotonic() - self.started_at)
 
-    def _tell_plugins_of_start(self) -> None:
-        for plugin in self._plugins:
-            plugin.on_ready(clock.monotonic() - self._started_at)
-
-    def _tell_plugins_of(self, end: EpochEnd) -> None:
+    def _on_ranks_lost(self, end: EpochEnd) -> None:
         for plugin in self._plugins:
             plugin.on_epoch_end(end)
-
-    def _fixed_reset_obstacle(self) -> Obstacle | None:
-        if self._plan.makes_next:
-            return OFF
-        return Obstacle("unsupported", self._plan.why_no_reset) if self._plan.why_no_reset else None
 
     def _is_start_progressing(self) -> bool:
         return self._progress.has_progressed()
@@ -310,8 +311,8 @@ class Supervisor(EpochController[Member]):
             self._failure_watch = None
             probation = self._probation()
             self._facts = replace(facts, was_reset=probation.was_reset, probation_s=probation.remaining_s)
-            self._switches.save_facts(self._epoch, self._facts)
-        elif self._phase != "ready":
+            self._switches.save_facts(self.epoch, self._facts)
+        elif self.phase != "ready":
             self._facts = self._examine_failed_start(end)
         return self._facts
 
@@ -319,26 +320,27 @@ class Supervisor(EpochController[Member]):
         facts = with_last_words(end.facts, end.cause, has_served=False)
         has_other_cause = facts.has_lost_peer or facts.is_hardware or facts.needs_new_launch
         if end.by_itself and not has_other_cause:
-            self._switches.blame_unfinished_check(self._epoch, end.cause)
-        return replace(facts, diagnosis=facts.diagnosis or self._switches.diagnose(self._epoch))
+            self._switches.blame_unfinished_check(self.epoch, end.cause)
+        return replace(facts, diagnosis=facts.diagnosis or self._switches.diagnose(self.epoch))
 
-    def _end_epoch(self, end: EpochEnd) -> None:
+    def end_epoch(self, end: EpochEnd) -> None:
         facts = self._examine(end)
-        if self._phase == "ready":
+        if self.phase == "ready":
             self._had_crashed = end.by_itself and not facts.has_lost_peer and not facts.is_injected
         end = dataclasses.replace(end, cause=encode_diagnosis(facts.diagnosis, end.cause), facts=facts)
         if facts.diagnosis is not None and facts.diagnosis.feature:
             # The next epoch lacks that feature, and the restart method is not to blame.
             end = dataclasses.replace(end, by_itself=False, passing=True)
-        self._tell_plugins_of(end)
-        super()._end_epoch(end)
+        if self.phase != "ready" and not self.method.starts_ranks:
+            end = dataclasses.replace(end, passing=True)  # new ranks have not been tried yet
+        super().end_epoch(end)
         self._tell_launcher_of(end)
 
     def _tell_launcher_of(self, end: EpochEnd) -> None:
         """See `runtime.launcher.give_up`."""
         if self._status is None:
             return
-        has_served = self._served_for() is not None and not self._was_refused_early()
+        has_served = self.served_s is not None and not self.was_refused_early
         has_remedy = end.planned or end.passing or any(plugin.is_worth_waiting() for plugin in self._plugins)
         self._status.send(
             {
@@ -373,12 +375,12 @@ class Supervisor(EpochController[Member]):
         self._read_status(member)  # its last message may say more than its exit status
         while data := member.stderr.read():
             self._terminal.write(data)
-        if self._members.get(member.name) is member and self._failure_watch is not None:
+        if self.is_member(member) and self._failure_watch is not None:
             self._examine(EpochEnd(member.describe_exit(member.process.early_status())))
         status = member.process.reap()
         assert status is not None
         # A warm standby cannot write to shared memory before its promotion (`kv.persistent.standby_memory`).
-        if -status in _FAULT_SIGNALS and not self._is_standby(member):
+        if -status in _FAULT_SIGNALS and not self._standby.has(member):
             for plugin in self._plugins:
                 plugin.on_memory_fault()
         self._on_dead(
@@ -390,39 +392,39 @@ class Supervisor(EpochController[Member]):
         group_files.remove_gauges(self._paths, member.process.pid)
         self._dead.append(member)
         self._reap_adopted()
-        self._gone_if_empty()
+        self.clean_up_if_gone()
 
     def _on_early_end(self, member: Member) -> None:
-        if self._members.get(member.name) is not member:
+        if not self.is_member(member):
             return
         self._read_status(member)
         status = member.process.early_status()
-        self._on_ending(member, member.describe_exit(status), by_itself=_by_itself(status))
+        self._standby.on_ending(member, member.describe_exit(status), by_itself=_by_itself(status))
 
     def _given_up(self, cause: str) -> EpochEnd:
         end = super()._given_up(cause)
         # The exit of a process with much memory outlasts the wait for it, but its exit status is known already.
-        for member in self._members.values():
+        for member in self.members.values():
             if member.process.ending():
                 status = member.process.early_status()
                 return dataclasses.replace(end, cause=member.describe_exit(status), by_itself=_by_itself(status))
         return end
 
     def _report_first(self) -> None:
-        self._report()
+        self.report()
         time.sleep(_REPORT_DELIVERY_S)
 
     def _quit_cause(self) -> str:
-        for member in self._members.values():
+        for member in self.members.values():
             if line := member.stderr.last_with("watchdog timeout"):
                 return f"{member.name}'s watchdog (--watchdog-timeout): {line}"
-        values = [f"{m.name}: {line}" for m in self._members.values() if (line := m.stderr.last_error())]
+        values = [f"{m.name}: {line}" for m in self.members.values() if (line := m.stderr.last_error())]
         return " | ".join(["SIGQUIT, by which SGLang asks to stop the server", *values])
 
     def _clean_up(self, dead: str = "") -> None:
         """Kill the recorded processes of this group, or only those of one dead member, and wait for them to exit."""
         if not end_recorded(self._paths, f"g{self._group}.{dead}"):
-            self._log("processes of an earlier epoch do not exit")
+            self.log("processes of an earlier epoch do not exit")
 
     def _on_epoch_gone(self) -> None:
         for member in self._dead:
@@ -430,7 +432,7 @@ class Supervisor(EpochController[Member]):
             forget(self._paths.processes, f"g{self._group}.{member.record_name}")
             group_files.remove_of_process(self._plan.launch_id, self._group, member.process.pid)
         self._dead.clear()
-        living = {member.epoch for member in (*self._members.values(), *self._standby.members.values())}
+        living = {member.epoch for member in (*self.members.values(), *self._standby.members.values())}
         group_files.remove(self._paths, self._plan.launch_id, self._group, living)
         if self._exit_status and self._status is not None:
             self._status.send({"status": "failed", "cause": self._cause})
@@ -471,11 +473,11 @@ class Supervisor(EpochController[Member]):
             message = msgspec.msgpack.decode(control.recv(zmq.NOBLOCK), type=KillGroupMessage)
         except (zmq.Again, msgspec.DecodeError) as error:
             if not isinstance(error, zmq.Again):
-                self._log(f"ignored a message that is not ours: {error}")
+                self.log(f"ignored a message that is not ours: {error}")
             return
         if message.group != self._group or self._plan.why_idle:
             return
-        if message.kind == "hang" and message.epoch == self._epoch:
+        if message.kind == "hang" and message.epoch == self.epoch:
             self._dump_stacks(message.cause, message.site)
         if message.kind == "unfit":
             self._on_refused(message.epoch)
@@ -485,34 +487,34 @@ class Supervisor(EpochController[Member]):
 
     def _dump_stacks(self, cause: str, site: Site) -> None:
         """Make the members of a hanging epoch log their Python stacks, and end the epoch shortly afterwards."""
-        if self._phase != "ready" or "order" in self._pending_failures:
+        if self.phase != "ready" or "order" in self._pending_failures:
             return
-        pids = ", ".join(f"{member.name} (pid {member.process.pid})" for member in self._members.values())
-        self._log(f"epoch {self._epoch} hangs; the Python stacks of {pids} follow")
-        for member in self._members.values():
+        pids = ", ".join(f"{member.name} (pid {member.process.pid})" for member in self.members.values())
+        self.log(f"epoch {self.epoch} hangs; the Python stacks of {pids} follow")
+        for member in self.members.values():
             member.process.signal(DUMP_STACKS)
         facts = FailureFacts(site)
-        self._end_soon("order", _STACKS_WITHIN_S, lambda: dataclasses.replace(self._given_up(cause), facts=facts))
+        self.end_soon("order", _STACKS_WITHIN_S, lambda: dataclasses.replace(self._given_up(cause), facts=facts))
 
-    def _report(self) -> None:
+    def report(self) -> None:
         now = clock.monotonic()
         self._next_report = now + REPORT_INTERVAL_S
-        down = self._phase in ("down", "stopped")
-        ready = self._phase == "ready"
+        down = self.phase in ("down", "stopped")
+        ready = self.phase == "ready"
         must_wait = self._standby.is_complete and self._why_state_is_unusable()
         report = GroupReportMessage(
             group=self._group,
-            epoch=self._epoch,
-            phase=self._phase,
+            epoch=self.epoch,
+            phase=self.phase,
             supervisor=self._self_ref,
-            members=[] if down else [ProcessRef(m.name, *m.process.identity) for m in self._members.values()],
+            members=[] if down else [ProcessRef(m.name, *m.process.identity) for m in self.members.values()],
             init_info=self._init_info() if ready else None,
             shadow_endpoints=self._shadow_endpoints() if ready else [],
             cause="; ".join(filter(None, (self._cause, self._stuck_text))),
             kind=self._kind if down else None,
             retry_in=max(0.0, self._next_start - now) if down and not self._plan.why_idle else 0.0,
             formed=self._formed if ready else None,
-            formed_s=self._ready_at - self._started_at if ready and self._ready_at is not None else 0.0,
+            formed_s=self._ready_at - self.started_at if ready and self._ready_at is not None else 0.0,
             next_epoch="starting" if must_wait else self._standby.state,
             next_number=self._standby.number if self._standby.is_complete else None,
         )
@@ -531,7 +533,7 @@ class Supervisor(EpochController[Member]):
 
     def _init_info(self) -> dict[str, object] | None:
         """The first rank's ready message, plus where all ranks loaded their weights from and where they offer them."""
-        first = self._members.get("rank0")
+        first = self.members.get("rank0")
         if first is None or first.init_info is None:
             return None
         origins = dict.fromkeys(str(each.get(WEIGHTS_FROM, "")) for each in self._rank_infos())
@@ -540,14 +542,14 @@ class Supervisor(EpochController[Member]):
         if SWITCHES in info:  # they may have changed since, and a new frontend has to know
             info |= {SWITCHES: self._switches.read() or info[SWITCHES], HAD_CRASHED: self._had_crashed}
             info[START_S] = self._slowest_start_s
-        if self._obstacles:
+        if self._has_lost_service:
             info[RECOVERY] = msgspec.to_builtins(self._recovery)
             info[WORN_S] = self._probation().worn_s
         return info
 
     def _rank_infos(self) -> list[dict[str, object]]:
         """The ready message of each rank on this host, in rank order."""
-        members = [self._members.get(f"rank{rank}") for rank in self._plan.ranks]
+        members = [self.members.get(f"rank{rank}") for rank in self._plan.ranks]
         return [member.init_info or {} for member in members if member is not None]
 
     def _catch_signals(self) -> socket.socket:
@@ -603,7 +605,7 @@ class Supervisor(EpochController[Member]):
         members = {member.process.pid for member in self._all()}
         reap_adopted(members.union(self._forks.pids))
 
-    def _log(self, text: str) -> None:
+    def log(self, text: str) -> None:
         stamp = time.strftime("%Y-%m-%d %H:%M:%S")
         self._terminal.write(f"[{stamp} kevlar] worker group {self._group}: {text}\n".encode())
 
@@ -619,16 +621,11 @@ RunSupervisor = Callable[[Paths, LaunchPlan, int, StatusWriter | None, dict[str,
 
 
 def run_on_one_host(
-    paths: Paths,
-    plan: LaunchPlan,
-    group: int,
-    status: StatusWriter | None,
-    options: dict[str, Any],
-    kind: type[Supervisor] = Supervisor,
+    paths: Paths, plan: LaunchPlan, group: int, status: StatusWriter | None, options: dict[str, Any]
 ) -> int:
     """The `RunSupervisor` for a group whose ranks are all on this host."""
     commands = engine_commands(paths, plan, group)
-    return kind(
+    return Supervisor(
         paths, plan, group, commands, lambda: Rendezvous(meeting_port(plan, group)), status=status, **options
     ).run()
 
