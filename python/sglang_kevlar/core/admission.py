@@ -82,10 +82,6 @@ class HoldQueue:
         """The first request of each queue, with the length of that queue."""
         return [(queue[0], len(queue)) for queue in self._queues.values()]
 
-    def has_accepted(self) -> bool:
-        """Whether any request was on a group before."""
-        return any(not queue[0].is_new for queue in self._queues.values())
-
     def highest_priority(self) -> float:
         return max((-queue[0].negated_priority for queue in self._queues.values()), default=-math.inf)
 

@@ -41,6 +41,7 @@ from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import GroupLost
 from sglang_kevlar.core.settings import FailoverSettings
+from sglang_kevlar.core.stall import Stall
 
 logger = logging.getLogger(__name__)
 
@@ -161,12 +162,12 @@ class Judge:
         if has_no_other_cause or has_failed_last_trial:
             self._accuse(prime_suspect, incident, requests)
 
-    def on_relief(self, group: int, epoch: int, requests: Iterable[InFlight], now: float) -> None:
+    def on_relief(self, group: int, epoch: int, requests: Iterable[InFlight], began_at: float) -> None:
         """These requests are about to leave a stalled group. One of them may take the stall along."""
         incident = self.incident(group, epoch)
-        incident.began_at = now
+        incident.began_at = began_at
         for request in requests:
-            self._strike(request, incident, _stage_of(request, now, is_crash=False), is_counted=False)
+            self._strike(request, incident, _stage_of(request, began_at, is_crash=False), is_counted=False)
 
     def on_recovery(self, group: int, epoch: int) -> None:
         """A group makes progress again, so its stall was none of a request's doing."""
@@ -277,11 +278,10 @@ class Judge:
         """For how long a request that needs a trial ran before a failure, after it had resumed."""
         return max((strike.run_s for strike in self._trial_strikes(request)[1:]), default=0.0)
 
-    def may_be_relieved(self, request: InFlight) -> bool:
+    def may_be_relieved(self, request: InFlight, stall: Stall) -> bool:
         """Whether a request may leave a stalled group. A suspect stays: it would stall the next group too."""
-        is_in_prefill = request.entry.started and not request.entry.had_token
         is_suspect = self.has_streak(request) or self.standing(request) is not Standing.FREE
-        return not is_in_prefill and not is_suspect
+        return not is_suspect and not _may_hang_in_prefill(request, stall)
 
     def is_unexplained(self, incidents: Sequence[Incident], requests: Iterable[InFlight]) -> bool:
         """Whether nothing is to blame for any of a group's ``incidents``, and neither load nor a request may yet be."""
@@ -524,6 +524,19 @@ def _stage_of(request: InFlight, began_at: float, is_crash: bool, exit_s: float 
         return Stage.UNSEEN if entry.is_progress_presumed else Stage.PREFILL
     has_just_arrived = not entry.ever_started and MIN_INTAKE_CRASH_S <= run_s <= MAX_INTAKE_CRASH_S + exit_s
     return Stage.INTAKE if is_crash and has_just_arrived else Stage.ABSENT
+
+
+def _may_hang_in_prefill(request: InFlight, stall: Stall) -> bool:
+    """Whether the stalled group may be taking in this request, or prefilling it."""
+    sent_at = request.attempt.sent_at
+    match _stage_of(request, stall.certain_since, is_crash=False):
+        case Stage.PREFILL:
+            return True
+        case Stage.UNSEEN:
+            return sent_at >= stall.prefilled_before
+        case Stage.ABSENT:
+            return stall.intake_since <= sent_at <= stall.certain_since
+    return False
 
 
 def _log_verdict(incident: Incident, loss: GroupLost, suspects: int, prime_suspect: InFlight | None) -> None:

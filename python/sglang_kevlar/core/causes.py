@@ -23,6 +23,8 @@ class Symptom(Enum):
     #: a remote group that exits when its requests have migrated
     EXITING = "is told to end"
     STALLED = "has stalled in a forward pass"
+    #: while it schedules, detokenizes or idles. A frontend of an older version only routes around such a group.
+    STALLED_OUTSIDE_PASS = "has stalled outside a forward pass"
 
     def of(self, subject: str) -> str:
         return f"{subject} {self.value}"

@@ -435,7 +435,9 @@ class Dispatcher(Generic[RequestT]):
     def _choose(self, request: RequestT) -> int:
         candidates = self.eligibility.candidates(request)
         # A retry must not go back to the group that failed or refused it, even if only that group has capacity.
-        if request.cause is Cause.RETRY and request.preferred_group in candidates:
+        # A stream that leaves a stalled group goes where its prefill is paid for (`core.stall_relief`).
+        is_planned = request.cause is Cause.FAILOVER and bool(request.delivered_tokens)
+        if (request.cause is Cause.RETRY or is_planned) and request.preferred_group in candidates:
             return request.preferred_group
         admitting = self.waiting.admitting(request)
         demand = self.demand(request, Cause.FAILOVER if request.entry.redirects else Cause.ARRIVAL)

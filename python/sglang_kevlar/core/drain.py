@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import copy
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.blame import Standing
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.group_lifecycle import REMOVED, DrainOwner, GroupLifecycle
@@ -15,6 +17,7 @@ from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.placement import Cause
+from sglang_kevlar.core.stall_relief import StallRelief
 
 #: seconds between two tries to migrate requests that stayed, because no other group served or could resume them
 RETRY_INTERVAL_S = 1.0
@@ -36,9 +39,14 @@ class Drainer:
     lock: asyncio.Lock
     #: for each draining group: when migration was last tried, how many messages had come, and when the last one did
     _tried: dict[Channel, tuple[float, int, float]] = field(default_factory=dict, init=False)
+    #: of each group that is stalled
+    _reliefs: dict[Channel, StallRelief] = field(default_factory=dict, init=False)
+    #: the groups whose requests have left during a stall, until they are healthy again
+    _relieved: set[Channel] = field(default_factory=set, init=False)
 
     async def poll(self) -> None:
         """Migrate the requests of draining groups, now or as soon as another group serves."""
+        await self._follow_recoveries()
         before, self._tried = self._tried, {}
         for channel in list(self.groups.channels.values()):
             now = clock.monotonic()
@@ -110,15 +118,45 @@ class Drainer:
         return self.dispatcher.eligibility.may_move(request) and not may_fail_to_resume
 
     async def _relieve(self, channel: Channel) -> None:
-        """Migrate what other groups have capacity for. The stalled group may only be compiling a kernel."""
-        dispatcher = self.dispatcher
         async with self.lock:
-            if channel.closed or channel.lifecycle.serves or dispatcher.waiting.queue.has_accepted():
+            if channel.closed or not channel.lifecycle.is_stalled:
                 return
-            requests = filter(self._can_migrate, dispatcher.requests_on(channel.group, channel.epoch))
-            going = [each for each in requests if dispatcher.judge.may_be_relieved(each) and not each.is_probe]
-            if targets := self._targets(going):
+            relief = self._relief_of(channel)
+            if not channel.lifecycle.serves and (targets := relief.plan(clock.monotonic())):
+                self._relieved.add(channel)
                 self._migrate(channel, targets, "; ".join(channel.lifecycle.suspicions), "hang")
+
+    def _relief_of(self, channel: Channel) -> StallRelief:
+        if channel not in self._reliefs:
+            self._reliefs[channel] = StallRelief(channel, self.dispatcher, clock.monotonic())
+        return self._reliefs[channel]
+
+    async def _follow_recoveries(self) -> None:
+        """Forget the stalls that have ended, and give their groups back the streams that still wait elsewhere."""
+        stalled = (channel for channel in self._reliefs if channel.lifecycle.is_stalled and not channel.closed)
+        self._reliefs = {channel: self._reliefs[channel] for channel in stalled}
+        for channel in [each for each in self._relieved if each.closed or not each.lifecycle.suspicions]:
+            self._relieved.remove(channel)
+            async with self.lock:
+                if not channel.closed and not channel.lifecycle.is_cordoned:
+                    self._return_streams(channel.lifecycle)
+
+    def _return_streams(self, origin: GroupLifecycle) -> None:
+        """At once, or new requests would take their places, and evict their KV."""
+        dispatcher = self.dispatcher
+        for request in [dispatcher.in_flight[rid] for rid in dispatcher.redirected]:
+            entry = request.entry
+            if entry.attempt is None or entry.attempt.group == origin.group or not request.delivered_tokens:
+                continue
+            # An external worker does not say whether it has started a request.
+            has_resumed = (
+                entry.started if self.groups.channels[entry.attempt.group].reports_progress else entry.had_token
+            )
+            may_return = dispatcher.eligibility.origin_of(request) is origin and dispatcher.eligibility.may_move(
+                request
+            )
+            if may_return and not has_resumed and dispatcher.judge.standing(request) is Standing.FREE:
+                dispatcher.relocate(request, Cause.QUEUE_MOVE, origin.group)
 
     def _targets(self, requests: list[InFlight]) -> dict[InFlight, int | None]:
         """A group for each of these requests that a healthy group would run at once. Streams get theirs first."""
@@ -132,11 +170,13 @@ class Drainer:
                 target.add(request.entry.reserved_tokens, request.adapter)
         return targets
 
-    def _migrate(self, channel: Channel, targets: dict[InFlight, int | None], cause: str, kind: LossKind) -> None:
+    def _migrate(self, channel: Channel, targets: Mapping[InFlight, int | None], cause: str, kind: LossKind) -> None:
         dispatcher, events = self.dispatcher, self.dispatcher.events
         leavers = sorted(targets, key=lambda each: -each.entry.context_tokens)  # the longest go first, as after a loss
         if channel.lifecycle.is_stalled:
-            dispatcher.judge.on_relief(channel.group, channel.epoch, leavers, clock.monotonic())
+            dispatcher.judge.on_relief(
+                channel.group, channel.epoch, leavers, self._relief_of(channel).stall.certain_since
+            )
         rids = [request.entry.rid for request in leavers]
         events.failover(group=channel.group, epoch=channel.epoch, cause=cause, kind=kind, detect_ms=0.0, rids=rids)
         for request in leavers:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 
 import msgspec
 
@@ -19,6 +19,7 @@ from sglang_kevlar.core.evidence import FailureFacts, site_of
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, LossKind
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.settings import FailoverSettings
+from sglang_kevlar.core.stall import MIN_STALL_S, QuietTime, Stall, stall_limit_s
 
 #: seconds between two observations while a group is suspect; the monitor tries to keep to this
 SUSPECT_POLL_INTERVAL_S = 0.05
@@ -55,8 +56,8 @@ COMPILE_TIME_S = 300.0
 LONG_PHASE_S = 1.0
 #: seconds between two samples of the CPU time of a process that is in a long phase
 CPU_SAMPLE_INTERVAL_S = 0.5
-#: A forward pass has stalled after this multiple of its usual time, and at least these seconds. Its streams migrate.
-STALL_FACTOR, MIN_STALL_S = 5.0, 3.0
+#: A scheduler that stalls on new requests got them at most this long before, or during its last long step.
+INTAKE_S = 2.0
 #: A pass that waits for a compiler has stalled only after these seconds: another replica may need the same kernel.
 COMPILE_STALL_S = 30.0
 #: the multiple of a pass's usual time that a wait for the GPU gets besides --hang-timeout
@@ -64,6 +65,8 @@ DEVICE_DEADLINE_FACTOR = 10.0
 
 SUPERVISOR = "supervisor"
 _BUSY = (Phase.FORWARD, Phase.CONTROL)
+#: the phases that end within a second, whatever the model and the batch
+_BRIEF = (Phase.IDLE, Phase.DETOKENIZE, Phase.LISTENING)
 
 
 class Loss(msgspec.Struct, frozen=True):
@@ -130,7 +133,7 @@ def deadline(beat: Heartbeat, args: FailoverSettings) -> float | None:
     """
     if beat.phase is Phase.FORWARD:
         return args.hang_timeout + args.hang_per_ktoken * beat.tokens / 1000
-    if beat.phase in (Phase.DETOKENIZE, Phase.IDLE, Phase.LISTENING):
+    if beat.phase in _BRIEF:
         return args.hang_timeout
     if beat.phase is Phase.CONTROL:
         # The request itself fails at control_timeout and tells its client. The group is killed only well after that.
@@ -152,12 +155,19 @@ def nears_deadline(beat: Heartbeat, args: FailoverSettings, now: float) -> bool:
 
 def may_wait_for_compiler(beat: Heartbeat, args: FailoverSettings, now: float) -> bool:
     """Whether a phase is so late that `Observation.compiling` will matter: it is halfway to a stall or its deadline."""
-    nears_stall = beat.usual_s > 0 and now - beat.since_ns / 1e9 > _stall_limit_s(beat.usual_s) / 2
+    nears_stall = now - beat.since_ns / 1e9 > _stall_limit_s(beat) / 2
     return (nears_stall and beat.phase in _BUSY) or nears_deadline(beat, args, now)
 
 
-def _stall_limit_s(usual_s: float) -> float:
-    return max(MIN_STALL_S, STALL_FACTOR * usual_s)
+def _stall_limit_s(beat: Heartbeat) -> float:
+    """Of a busy rank."""
+    return math.inf if beat.phase is Phase.CONTROL else stall_limit_s(beat.expected_s or beat.usual_s)
+
+
+def _subject(late: str, obs: Observation) -> str:
+    """How to name a process that is late. Ranks wait for each other, so a heartbeat does not tell which one hangs."""
+    is_one_of_several = site_of(late) == "rank" and sum(site_of(name) == "rank" for name in obs.beats) > 1
+    return "a rank" if is_one_of_several else late
 
 
 class EpochWatch:
@@ -182,6 +192,11 @@ class EpochWatch:
         self.suspicions: tuple[str, ...] = ()
         #: what the suspicions mean for the group's requests
         self.symptoms: frozenset[Symptom] = frozenset()
+        #: None unless the group has stalled. Of a group on another host, only the ``symptoms`` tell that.
+        self.stall: Stall | None = None
+        self.quiet = QuietTime()
+        #: the watched seconds of the busy ranks' current step, and of the one before
+        self._step_s = self._last_step_s = 0.0
         self.activity = ActivityLog()
 
     def on_report(self, busy_elsewhere: bool = False, suspicions_elsewhere: Sequence[str] = ()) -> None:
@@ -238,7 +253,13 @@ class EpochWatch:
         suspicions += [*self.held_up, *self._suspicions_elsewhere]
         self.symptoms = decode_symptoms(self._suspicions_elsewhere) | ({Symptom.HELD_UP} if self._held_up else set())
         hang = self._observe_phases(obs, tick, now, suspicions)
-        hung_device = self._observe_passes(obs, tick, now, suspicions)
+        busy = {name: beat for name, beat in obs.beats.items() if beat.phase in _BUSY}
+        hung_device = None
+        if Symptom.HELD_UP in self.symptoms:
+            self.stall = None
+        else:
+            self._observe_progress(obs, busy, tick, now, suspicions)
+            hung_device = self._observe_device_waits(busy, tick, now)
         self.suspicions = tuple(suspicions)
         return loss or hang or hung_device
 
@@ -304,22 +325,49 @@ class EpochWatch:
                     loss = loss or Loss("hang", cause, since, now - watch.watched, facts)
         return loss
 
-    def _observe_passes(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:
-        """Judge by measured times. Ranks wait for each other, so one with a reason to take longer excuses all."""
-        ranks = {name: (beat, self._phases[name]) for name, beat in obs.beats.items() if beat.phase in _BUSY}
-        if not ranks or Symptom.HELD_UP in self.symptoms:
-            return None
-        name, (slowest, watch) = max(ranks.items(), key=lambda item: item[1][0].usual_s)
-        usual_s = slowest.usual_s if all(beat.usual_s for beat, _ in ranks.values()) else math.inf
-        stalled_s = min(each.watched for _, each in ranks.values())
-        is_on_device = all(beat.waits_for_device for beat, _ in ranks.values())
-        if obs.compiling and not is_on_device:
+    def _observe_progress(
+        self, obs: Observation, busy: Mapping[str, Heartbeat], tick: float, now: float, suspicions: list[str]
+    ) -> None:
+        """A stall alone kills nothing: Triton compiles inside the rank's process, which looks the same."""
+        step_s = min((self._phases[name].watched for name in busy), default=0.0)
+        if step_s < self._step_s:
+            self._last_step_s = self._step_s
+        self._step_s = step_s
+        brief = {name: self._phases[name].watched for name, beat in obs.beats.items() if beat.phase in _BRIEF}
+        self.quiet.note(max([step_s, *brief.values()]), now)
+
+        stalled = {name: watched for name, watched in brief.items() if watched > MIN_STALL_S}
+        if busy and self._is_step_stalled(busy, obs.compiling, tick):
+            stalled |= dict.fromkeys(busy, step_s)
+        if not stalled or not self._args.detects_slow_groups:
+            self.stall = None
+            return
+        name = max(stalled, key=stalled.__getitem__)
+        scheduling = [beat.is_scheduling for beat in busy.values() if name in busy]
+        if self.stall is None:
+            since = now - stalled[name]
+            self.stall = Stall(since, since, since - INTAKE_S - self._last_step_s if any(scheduling) else math.inf)
+        symptom = Symptom.STALLED_OUTSIDE_PASS if all(scheduling) else Symptom.STALLED
+        suspicions.append(symptom.of(_subject(name, obs)))
+        self.symptoms |= {symptom}
+
+    def _is_step_stalled(self, busy: Mapping[str, Heartbeat], is_compiling: bool, tick: float) -> bool:
+        """Ranks wait for each other, so one with a reason to take longer excuses all."""
+        name = max(busy, key=lambda each: _stall_limit_s(busy[each]))
+        watch = self._phases[name]
+        if is_compiling and not all(beat.waits_for_device for beat in busy.values()):
             watch.behind_compiler += tick
-            watch.excused = stalled_s if watch.behind_compiler < COMPILE_STALL_S else 0.0
-        if stalled_s - watch.excused > _stall_limit_s(usual_s) and self._args.detects_slow_groups:
-            suspicions.append(Symptom.STALLED.of(name))
-            self.symptoms |= {Symptom.STALLED}
-        # A stall alone kills nothing: Triton compiles inside the rank's process, which looks the same.
+            watch.excused = self._step_s if watch.behind_compiler < COMPILE_STALL_S else 0.0
+        return self._step_s - watch.excused > _stall_limit_s(busy[name])
+
+    def _observe_device_waits(self, busy: Mapping[str, Heartbeat], tick: float, now: float) -> Loss | None:
+        """A rank that waits for its GPU spins, so it gets a deadline from measured times."""
+        if not busy:
+            return None
+        name = max(busy, key=lambda each: busy[each].usual_s)
+        slowest, watch = busy[name], self._phases[name]
+        usual_s = slowest.usual_s if all(beat.usual_s for beat in busy.values()) else math.inf
+        is_on_device = all(beat.waits_for_device for beat in busy.values())
         watch.on_device = watch.on_device + tick if is_on_device else 0.0
         limit = self._args.hang_timeout + DEVICE_DEADLINE_FACTOR * usual_s
         if watch.on_device <= limit or not self._args.measures_deadlines:

@@ -202,8 +202,9 @@ class GroupLifecycle:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether a forward pass takes far longer than usual, as on a hung GPU."""
-        return Symptom.STALLED in self.watch.symptoms
+        """Whether it has shown no progress for far longer than usual, as on a hung GPU (`core.stall`)."""
+        is_reported = Symptom.STALLED in self.watch.symptoms or Symptom.STALLED_OUTSIDE_PASS in self.watch.symptoms
+        return is_reported or self.watch.stall is not None
 
     @property
     def is_exiting(self) -> bool:

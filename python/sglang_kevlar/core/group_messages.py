@@ -65,6 +65,8 @@ WEIGHTS_ID = "weights_id"
 RECOVERY = "recovery"
 #: for how many more seconds the ranks are worn after their reset; absent in older versions
 WORN_S = "worn_s"
+#: `core.stall.QuietTime` of a group on another host, in whole seconds; absent if it is short, and in older versions
+QUIET_S = "quiet_s"
 #: The only key while a group on another host is down: its `core.evidence.FailureFacts`. Older versions ignore it.
 FAILURE_FACTS = "failure_facts"
 

@@ -26,8 +26,10 @@ from sglang_kevlar.core.faults import Fault, Step
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
+from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
 from sglang_kevlar.core.queue_report import ReportedQueue
+from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.core.step_times import StepCounters
 
 logger = logging.getLogger(__name__)
@@ -124,6 +126,10 @@ class Channel:
     def awaits_output(self, wire_rid: str) -> bool:
         """Whether an attempt may be queued although it has had output: a resume may take several requests."""
         return False
+
+    def resume_kind(self, request: InFlight) -> ResumeKind:
+        """How this group would resume a stream that runs elsewhere."""
+        return ResumeKind.EXACT
 
     def rank_loads(self) -> Sequence[Any]:
         """SGLang's load reports that tell how long the group's forward passes have taken."""

@@ -17,8 +17,9 @@ import msgspec
 
 PAGE_SIZE = 4096
 MAGIC = 0x4B45564C
-#: magic, sequence, phase, batch tokens, phase start ns, beat ns, steps, usual seconds, waits for the device
-LAYOUT = struct.Struct("<IIIIQQQd?")
+#: magic, sequence, and the fields of `Heartbeat`
+LAYOUT = struct.Struct("<IIIIQQQd?d?")
+WAITS_FOR_DEVICE_OFFSET = struct.calcsize("<IIIIQQQd")
 #: The `BatchRecord` of a rank: whether there is one, and its five values. It is read only when the rank has failed.
 BATCHES_LAYOUT, BATCHES_OFFSET = struct.Struct("<?IIII?"), 256
 #: The `FailureFacts` of a rank's exception: their length in bytes, and then the facts as msgpack.
@@ -41,10 +42,14 @@ class Heartbeat(msgspec.Struct, frozen=True):
     phase_start_ns: int
     beat_ns: int
     steps: int
-    #: how long such a forward pass takes (`worker.pass_times`); 0 if unknown, and in other phases
+    #: how long such a forward pass takes at most, for its deadline (`worker.pass_times`); 0 if unknown, and otherwise
     usual_s: float = 0.0
     #: whether the process does nothing but wait for its GPU. CUDA spins meanwhile, so CPU time proves no progress.
     waits_for_device: bool = False
+    #: a closer estimate than ``usual_s``, for a stall; 0 if there is none, and inf if the phase cannot stall
+    expected_s: float = 0.0
+    #: whether this `Phase.FORWARD` takes in new requests and forms their batch, so that no pass of theirs runs yet
+    is_scheduling: bool = False
 
     @property
     def since_ns(self) -> int:

@@ -18,6 +18,7 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.queue_report import Precedence
+from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.core.weights_name import WeightsName
 
@@ -197,6 +198,13 @@ class InFlight(ABC):
     def resumes_reliably(self) -> bool:
         """As `migrates_without_loss`, but the rest of the response may be approximate."""
         return self.migrates_without_loss
+
+    @property
+    def resume_kind(self) -> ResumeKind:
+        """Of a stream. Its new group may make that worse (`Channel.resume_kind`)."""
+        if self.migrates_without_loss:
+            return ResumeKind.EXACT
+        return ResumeKind.APPROXIMATE if self.resumes_reliably else ResumeKind.UNSAFE
 
     @property
     def may_be_sent_again(self) -> bool:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 from typing import Any
 
 from sglang_kevlar.core import request_fields
@@ -22,6 +22,18 @@ class RecoveryMode(StrEnum):
     APPROXIMATE = "continued, marked approximate"
     #: The request ends as it would with SGLang, but with a message that says so.
     ERROR = "ends with a clear error"
+
+
+class ResumeKind(IntEnum):
+    """What a running request risks if it migrates now, the least first."""
+
+    EXACT = 0
+    #: The rest of the response may differ, and is then marked.
+    APPROXIMATE = 1
+    #: Its client has nothing yet, and its work is lost.
+    RESTART = 2
+    #: Its delivered tokens have to be generated again and match, or it cannot resume at all.
+    UNSAFE = 3
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
+from collections.abc import Collection, Iterable
 from operator import attrgetter
 from typing import Any
 
@@ -120,6 +121,14 @@ def is_probe(request: Any) -> bool:
 def of_clients(requests: Iterable[Any]) -> list[Any]:
     """Without `is_probe`'s calls, because a scheduler asks this of its whole batch."""
     return [each for each in requests if not (each.rid.endswith(PROBE_SUFFIX) or HEALTH_PROBE_PREFIX in each.rid)]
+
+
+def intake_s(messages: Collection[Any], usual_s: float) -> float:
+    """`Heartbeat.expected_s` of a scheduler that got these messages. ``usual_s``: that for requests of text."""
+    if not all(isinstance(each, (*REQUESTS, io_struct.AbortReq)) for each in messages):
+        return math.inf  # ranks on other nodes may still be busy with a control request
+    has_media = any(getattr(each, "mm_inputs", None) is not None for each in messages)
+    return 0.0 if has_media else usual_s
 
 
 def as_resumed(tokenized: TokenizedGenerateReqInput, resume: ResumeState | None) -> ResumedGenerateReqInput:

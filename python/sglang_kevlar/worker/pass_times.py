@@ -1,7 +1,8 @@
 """How long a rank's forward passes usually take, so that a hung GPU is noticed in seconds. Reads no clock.
 
 A pass is timed from its launch to its result, which includes the passes that it overlaps with. The estimate errs on the
-long side: a larger batch is taken to be slower in proportion, and a smaller one to be no faster.
+long side: a larger batch is taken to be slower in proportion, and a smaller one to be no faster. That is `usual_s`, on
+which a deadline depends. A stall harms less than a kill, so it has the closer estimate `expected_s`.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 
 from sglang_kevlar.core.prefill_time import DEFAULT_PARITY_TOKENS, Prefill, PrefillTime
+from sglang_kevlar.core.stall import LONG_STALL_S, STALL_FACTOR
 
 #: Attention counts so many times as much as `PrefillTime` says, and never less than its default says.
 ATTENTION_MARGIN = 4
@@ -18,6 +20,10 @@ SMOOTHING = 0.25
 MAX_SAMPLE_FACTOR = 4.0
 #: more than the microbatches of any pipeline
 MAX_IN_FLIGHT = 256
+#: how long it should take at most to take in requests and to form a batch
+SCHEDULING_S = 0.1
+#: A pass that is far larger than any measured one stalls no later than one without an estimate.
+MAX_EXTRAPOLATED_S = LONG_STALL_S / STALL_FACTOR
 
 
 class PassTimes:
@@ -30,12 +36,24 @@ class PassTimes:
         self._in_flight: deque[tuple[str | None, int, int, float, Prefill | None] | None] = deque(maxlen=MAX_IN_FLIGHT)
         #: the estimated seconds of the timed ones; 0 if unknown
         self._estimates: deque[float] = deque(maxlen=MAX_IN_FLIGHT)
+        #: their closer estimates
+        self._expected: deque[float] = deque(maxlen=MAX_IN_FLIGHT)
         self._last_result_at = 0.0
 
     @property
     def usual_s(self) -> float:
         """For the slowest timed pass in flight; 0 if that is unknown."""
         return max(self._estimates) if self._estimates and all(self._estimates) else 0.0
+
+    @property
+    def expected_s(self) -> float:
+        """As `usual_s`, but closer."""
+        return max(self._expected) if self._expected and all(self._expected) else 0.0
+
+    @property
+    def scheduling_s(self) -> float:
+        """As `expected_s`, until the next launch. The scheduler may first wait for the passes in flight."""
+        return self.expected_s if self._expected else SCHEDULING_S
 
     def on_launch(
         self, kind: str | None, tokens: int, context_tokens: int, now: float, prefill: Prefill | None = None
@@ -49,7 +67,14 @@ class PassTimes:
         seconds, usual_tokens, usual_pairs = self._averages.get(kind, (0.0, 1.0, 0.0))
         growth = (tokens + pairs / parity) / (usual_tokens + usual_pairs / parity)
         self._in_flight.append((kind, tokens, pairs, now, prefill))
-        self._estimates.append(seconds * growth if growth > 1 else seconds)
+        usual_s = seconds * growth if growth > 1 else seconds
+        self._estimates.append(usual_s)
+        # Small passes are mostly fixed time, which does not grow with the tokens.
+        if kind == "prefill" and self.prefill_time.token_s:
+            most_s = seconds + self.prefill_time.token_s * (tokens + pairs / parity)
+        else:
+            most_s = max(seconds, MAX_EXTRAPOLATED_S)
+        self._expected.append(min(usual_s, most_s))
 
     def on_untimed_launch(self) -> None:
         """A pass that is like the one before it."""
@@ -62,6 +87,7 @@ class PassTimes:
             return
         kind, tokens, pairs, launched_at, prefill = launch
         took_s, limit_s = now - launched_at, MAX_SAMPLE_FACTOR * self._estimates.popleft()
+        self._expected.popleft()
         if kind is None:
             return
         if prefill is not None:
@@ -80,3 +106,4 @@ class PassTimes:
     def on_idle(self) -> None:
         self._in_flight.clear()
         self._estimates.clear()
+        self._expected.clear()

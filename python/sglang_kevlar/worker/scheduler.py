@@ -77,6 +77,7 @@ from sglang_kevlar.worker.messages import (
     StartedReqOutput,
     SwitchFeaturesReq,
     audit_feature,
+    intake_s,
     is_audit_probe,
     is_probe,
     register_wire_types,
@@ -103,7 +104,9 @@ logger = logging.getLogger(__name__)
 class _NoHeartbeat:
     """The heartbeat of a scheduler that no supervisor watches."""
 
-    def forward(self, tokens: int, usual_s: float = 0.0) -> None: ...
+    def forward(self, tokens: int, usual_s: float = 0.0, expected_s: float = 0.0) -> None: ...
+
+    def schedule(self, tokens: int, expected_s: float) -> None: ...
 
     def wait_for_device(self, is_waiting: bool) -> None: ...
 
@@ -592,8 +595,16 @@ class KevlarScheduler(_Base):
             with self._intake(recv_reqs):
                 super().process_input_requests(recv_reqs)
         # Scheduling the new requests has a deadline, too. If they yield no batch, the loop reports that it is idle.
-        if recv_reqs or (self._later_stage and self._running_batch_tokens):
-            self.heartbeat.forward(sum(self._running_batch_tokens), 0.0 if recv_reqs else self._pass_times.usual_s)
+        if recv_reqs:
+            self._report_scheduling(recv_reqs)
+        elif self._later_stage and self._running_batch_tokens:
+            self._report_passes()
+
+    def _report_scheduling(self, messages: list[Any]) -> None:
+        self.heartbeat.schedule(sum(self._running_batch_tokens), intake_s(messages, self._pass_times.scheduling_s))
+
+    def _report_passes(self) -> None:
+        self.heartbeat.forward(sum(self._running_batch_tokens), self._pass_times.usual_s, self._pass_times.expected_s)
 
     def _with_self_check(self, recv_reqs: list[Any]) -> list[Any]:
         """Replace a `NextStepReq` by the requests of the self-check's next step."""
@@ -613,6 +624,8 @@ class KevlarScheduler(_Base):
             self.heartbeat.control()
             raise_if_stuck(recv_reqs)
             in_lockstep = any(_has_any(recv_reqs, connector.lockstep_types()) for connector in self._connectors)
+        elif recv_reqs:
+            self._report_scheduling(recv_reqs)
         for feature in self._features:
             feature.before_messages(recv_reqs)
         if in_lockstep:
@@ -854,10 +867,10 @@ class KevlarScheduler(_Base):
         kind, tokens, context = self._describe_pass(batch, is_prefill)
         self._running_batch_tokens.append(tokens)
         self._pass_times.on_launch(kind, tokens, context, now, prefill)
-        self.heartbeat.forward(sum(self._running_batch_tokens), usual_s := self._pass_times.usual_s)
+        self._report_passes()
         # The next steps inherit this deadline, so a prefill must have no part in it. And the deadline must not depend
         # on what other DP ranks or pipeline stages do next.
-        is_steady = not is_prefill and usual_s > 0 and max(self._running_batch_tokens) <= 2 * tokens
+        is_steady = not is_prefill and self._pass_times.usual_s > 0 and max(self._running_batch_tokens) <= 2 * tokens
         self._steady_until = next_at if is_steady and self._dp_size == 1 and not self._later_stage else 0.0
 
     def _begin_prefill(self, batch: ScheduleBatch) -> Prefill:

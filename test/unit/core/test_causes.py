@@ -41,6 +41,7 @@ def test_an_error_is_classified_by_its_message_but_not_by_a_text_that_it_quotes(
 def test_the_phrases_that_hosts_exchange_stay_as_they_are() -> None:
     """Another wording needs another `CLUSTER_VERSION`."""
     reported = ["node 1 (b): rank1 is held up by a debugger or a CPU limiter", "SIGTERM: the group is told to end"]
+    reported += ["detokenizer has stalled outside a forward pass"]
     assert decode_symptoms([*reported, "rank0 has stalled in a forward pass", "rank0 stopped"]) == set(Symptom)
     for diagnosis, cause in (
         (Diagnosis(Verdict.FEATURE, "kv-audit"), "the feature kv-audit has failed: rank0 exited"),

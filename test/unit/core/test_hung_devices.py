@@ -19,7 +19,7 @@ from sglang_kevlar.worker.pass_times import MAX_IN_FLIGHT, PassTimes
         pytest.param([(0.02, True)] * 2, 2, {}, 3, 30, id="decode"),
         pytest.param([(1.0, True)] * 2, 8192, {}, 5, 40, id="prefill"),
         pytest.param([(0.02, True), (0.02, False)], 2, {}, 3, 120, id="one rank compiles"),
-        pytest.param([(0.02, True), (0.0, True)], 2, {}, None, 120, id="one rank has no estimate"),
+        pytest.param([(0.02, True), (0.0, True)], 2, {}, 10, 120, id="one rank has no estimate"),
         pytest.param([(0.02, True)], 2, {"hang_timeout": 50.0}, 3, 200, id="a given timeout"),
     ],
 )

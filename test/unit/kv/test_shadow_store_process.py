@@ -19,7 +19,7 @@ from kevlar_testing.processes import alive, open_files, opened, store_bytes
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.files import read_json_if_exists
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.failure_detection import MIN_STALL_S
+from sglang_kevlar.core.stall import MIN_STALL_S
 from sglang_kevlar.kv.preparation import STORE
 from sglang_kevlar.kv.replication import store_client, store_process
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks

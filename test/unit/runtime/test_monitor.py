@@ -79,7 +79,7 @@ class FakeGroup:
         with open(self.paths.heartbeat(self.group, self.epoch, name), "a+b") as f:
             f.truncate(PAGE_SIZE)
             with mmap.mmap(f.fileno(), PAGE_SIZE) as page:
-                data = LAYOUT.pack(MAGIC, 2, phase, tokens, start, start, 1, 0.0, False)
+                data = LAYOUT.pack(MAGIC, 2, phase, tokens, start, start, 1, 0.0, False, 0.0, False)
                 page[: len(data)] = data
 
     def close(self) -> None:

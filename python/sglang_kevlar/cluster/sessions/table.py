@@ -13,7 +13,7 @@ from sglang_kevlar.cluster.protocol import GroupState, Identity
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import KnownGroup
-from sglang_kevlar.core.group_messages import LossKind
+from sglang_kevlar.core.group_messages import QUIET_S, LossKind
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady, GroupTable
 from sglang_kevlar.core.settings import FailoverSettings
 
@@ -142,6 +142,8 @@ class JoinedGroups(GroupTable[JoinedGroup]):
                 events.append(self._become_ready(ready, now))
         elif g.lifecycle.is_ready and was_primary != g.is_primary():
             events.append(GroupChanged(g.id, g.epoch))
+        if isinstance(quiet_s := (state.init_info or {}).get(QUIET_S), int):
+            g.lifecycle.watch.quiet.note(quiet_s, now)
         return events + self._update_suspicions(g)
 
     def _update_suspicions(self, g: JoinedGroup) -> list[Event]:

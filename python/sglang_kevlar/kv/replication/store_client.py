@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 #: how long the process may take to start its transports, and how long the self-check waits for a process
 START_TIMEOUT_S = 60.0
 #: A process that does not reply for this long is killed. The scheduler waits meanwhile, and must not count as stalled
-#: (`core.failure_detection.MIN_STALL_S`).
+#: (`core.stall.MIN_STALL_S`).
 CALL_TIMEOUT_S = 2.0
 #: how often the counters are published, and how often the rank looks for a new process
 POLL_INTERVAL_S = 0.5

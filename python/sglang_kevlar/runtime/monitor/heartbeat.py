@@ -27,6 +27,7 @@ from sglang_kevlar.core.heartbeat import (
     LAYOUT,
     MAGIC,
     PAGE_SIZE,
+    WAITS_FOR_DEVICE_OFFSET,
     Heartbeat,
     Phase,
     unpack,
@@ -37,10 +38,10 @@ _SEQUENCE = struct.Struct("<I")
 _SEQUENCE_OFFSET = 4
 #: what follows the magic and the sequence number
 _BEAT, _BEAT_OFFSET = struct.Struct("<" + LAYOUT.format.removeprefix("<II")), 8
-_WAITS_OFFSET = LAYOUT.size - 1
 _FACTS_START = FACTS_OFFSET + FACTS_LAYOUT.size
 _READ_ATTEMPTS = 50
 _MAX_TOKENS = 2**32 - 1
+_UNTIMED = 0.0, False, 0.0, False
 #: the time between two heartbeats of an idle loop
 IDLE_INTERVAL_S = 0.5
 
@@ -53,7 +54,9 @@ class HeartbeatWriter:
         self._steps = 0
         self._phase = Phase.STARTING
         self._phase_start = time.monotonic_ns()
-        self._tokens, self._usual_s = 0, 0.0
+        self._tokens = 0
+        #: the fields of `Heartbeat` from ``usual_s`` on
+        self._timing = _UNTIMED
         self._file = linux.memory_file("kevlar heartbeat")
         os.ftruncate(self._file, PAGE_SIZE)
         self._page = mmap.mmap(self._file, PAGE_SIZE)
@@ -72,13 +75,17 @@ class HeartbeatWriter:
         """The process is not ready to serve, although it may have run a warm-up already."""
         self._begin(Phase.STARTING, 0)
 
-    def forward(self, tokens: int, usual_s: float = 0.0) -> None:
-        """A forward step over ``tokens`` tokens begins. ``usual_s``: see `Heartbeat`."""
-        self._begin(Phase.FORWARD, tokens, usual_s)
+    def forward(self, tokens: int, usual_s: float = 0.0, expected_s: float = 0.0) -> None:
+        """A forward step over ``tokens`` tokens begins. See `Heartbeat` for the times."""
+        self._begin(Phase.FORWARD, tokens, (usual_s, False, expected_s, False))
+
+    def schedule(self, tokens: int, expected_s: float) -> None:
+        """The scheduler works on new messages, while passes over ``tokens`` tokens may be in flight."""
+        self._begin(Phase.FORWARD, tokens, (0.0, False, expected_s, True))
 
     def wait_for_device(self, is_waiting: bool) -> None:
         """Within the current phase, a wait for the GPU begins or ends."""
-        self._page[_WAITS_OFFSET] = is_waiting
+        self._page[WAITS_FOR_DEVICE_OFFSET] = is_waiting
 
     def batches(self, record: BatchRecord | None) -> None:
         """None withdraws the record."""
@@ -118,12 +125,12 @@ class HeartbeatWriter:
     def _continue(self, phase: Phase) -> None:
         now = time.monotonic_ns()
         if self._phase is not phase:
-            self._phase, self._phase_start, self._tokens, self._usual_s = phase, now, 0, 0.0
+            self._phase, self._phase_start, self._tokens, self._timing = phase, now, 0, _UNTIMED
         self._write(now)
 
-    def _begin(self, phase: Phase, tokens: int, usual_s: float = 0.0) -> None:
+    def _begin(self, phase: Phase, tokens: int, timing: tuple[float, bool, float, bool] = _UNTIMED) -> None:
         now = time.monotonic_ns()
-        self._phase, self._phase_start, self._tokens, self._usual_s = phase, now, tokens, usual_s
+        self._phase, self._phase_start, self._tokens, self._timing = phase, now, tokens, timing
         self._steps += 1
         self._write(now)
 
@@ -132,7 +139,7 @@ class HeartbeatWriter:
         # which the next heartbeat corrects.
         self._sequence[0] |= 1
         tokens = self._tokens if self._tokens < _MAX_TOKENS else _MAX_TOKENS
-        beat = self._phase, tokens, self._phase_start, now, self._steps, self._usual_s, False
+        beat = self._phase, tokens, self._phase_start, now, self._steps, *self._timing
         _BEAT.pack_into(self._page, _BEAT_OFFSET, *beat)
         self._sequence[0] = (self._sequence[0] + 1) & 0xFFFFFFFE
 
