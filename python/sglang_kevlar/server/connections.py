@@ -17,7 +17,7 @@ import uvicorn.config
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
-from sglang_kevlar.server.http_protocol import HttpProtocol
+from sglang_kevlar.server.connection_limit import LimitedConnection
 
 #: how many requests are read, or disconnects handled, in one event loop iteration
 MAX_PER_TICK = 16
@@ -29,7 +29,7 @@ _opened_in_shutdown: ContextVar[bool] = ContextVar("came_late", default=False)
 _shutting_down = False
 
 
-class PacedConnection(HttpProtocol):
+class PacedConnection(LimitedConnection):
     """The server side of a connection, whose reads and disconnects are paced."""
 
     #: received bytes that are not parsed yet

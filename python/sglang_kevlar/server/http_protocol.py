@@ -45,8 +45,24 @@ def lengthen_idle_timeout() -> None:
     os.environ.setdefault(IDLE_TIMEOUT_VARIABLE, str(IDLE_TIMEOUT_S))
 
 
-class _HeadTooLargeError(Exception):
-    """Stops the parser from within one of its callbacks."""
+def close_longest_idle(keep: float) -> list[HttpProtocol]:
+    """Close up to two idle connections, if there are more than ``keep``. Returns them.
+
+    The callers add one connection at a time, so the number falls.
+    """
+    closed: list[HttpProtocol] = []
+    while len(closed) < 2 and len(_idle) > keep:
+        oldest, since = next(iter(_idle.items()))
+        if oldest.loop.time() - since < MIN_IDLE_TIMEOUT_S:
+            break
+        oldest._unset_keepalive_if_required()
+        oldest.timeout_keep_alive_handler()
+        closed.append(oldest)
+    return closed
+
+
+class RefusedHeadError(Exception):
+    """Stops the parser from within one of its callbacks, which has refused the request."""
 
 
 class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
@@ -77,14 +93,8 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
             self._note_idle()
 
     def _note_idle(self) -> None:
-        now = _idle[self] = self.loop.time()
-        most = MAX_IDLE_SHARE * os.sysconf("SC_OPEN_MAX")
-        for _ in range(2):  # more than were added, so that their number falls
-            oldest, since = next(iter(_idle.items()))
-            if oldest is self or len(_idle) <= most or now - since < MIN_IDLE_TIMEOUT_S:
-                return
-            oldest._unset_keepalive_if_required()
-            oldest.timeout_keep_alive_handler()
+        _idle[self] = self.loop.time()
+        close_longest_idle(keep=max(1, MAX_IDLE_SHARE * os.sysconf("SC_OPEN_MAX")))
 
     def _unset_keepalive_if_required(self) -> None:
         _idle.pop(self, None)
@@ -115,9 +125,7 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
             if self._should_upgrade():
                 self.handle_websocket_upgrade()
         except httptools.HttpParserError as error:
-            if isinstance(error.__context__, _HeadTooLargeError):
-                self._refuse_large_head()
-            else:
+            if not isinstance(error.__context__, RefusedHeadError):
                 self._refuse(HTTPStatus.BAD_REQUEST, "Invalid HTTP request received.")
         else:
             if self._pending_bytes > MAX_HEAD_BYTES:
@@ -146,7 +154,8 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
         if self._pending_bytes > MAX_HEAD_BYTES:  # most of them may be the body
             size = len(self.url) + sum(len(name) + len(value) + len(b": \r\n") for name, value in self.headers)
             if size > MAX_HEAD_BYTES:
-                raise _HeadTooLargeError
+                self._refuse_large_head()
+                raise RefusedHeadError
         self._stop_timer()
         self._expects_head, self._pending_bytes = False, 0
         if self.parser.should_upgrade() and not self._should_upgrade() and self.parser.get_method() != b"CONNECT":
@@ -201,13 +210,16 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
 
     def _refuse(self, status: HTTPStatus, message: str) -> None:
         self.logger.warning(message)
+        self._close_with(status, "content-type: text/plain; charset=utf-8\r\n", message.encode())
+
+    def _close_with(self, status: HTTPStatus, header_lines: str, body: bytes) -> None:
         self._is_refused = True
         self._stop_timer()
         if self.transport.is_closing():
             return
         if not (self._is_responding and self.cycle.response_started):
-            head = f"HTTP/1.1 {status.value} {status.phrase}\r\ncontent-type: text/plain; charset=utf-8\r\n"
-            self.transport.write(f"{head}content-length: {len(message)}\r\nconnection: close\r\n\r\n{message}".encode())
+            head = f"HTTP/1.1 {status.value} {status.phrase}\r\n{header_lines}content-length: {len(body)}\r\n"
+            self.transport.write(f"{head}connection: close\r\n\r\n".encode() + body)
         if self._is_responding:
             self.transport.close()  # which ends the endpoint
             return

@@ -19,7 +19,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.request_slots import RequestSlots
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.server import fast_path
+from sglang_kevlar.server import connection_limit, fast_path
 from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.midstream_errors import StartedResponse
@@ -215,6 +215,7 @@ def install(app: Any, args: KevlarArgs, metrics: NoMetrics, slots: RequestSlots)
     from sglang_kevlar.upstream.adapter import http_api
 
     operators = frozenset(route.path for route in app.routes if http_api.auth_level(route) is not AuthLevel.NORMAL)
+    connection_limit.configure(args.only_routes, operators, metrics.refused)
     for middleware in app.user_middleware:
         if middleware.cls is BodyLimit:
             middleware.kwargs["most"] = args.max_payload_size

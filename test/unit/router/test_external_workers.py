@@ -218,12 +218,11 @@ def test_workers_with_tls_certificates_serve(tmp_path, monkeypatch, by_flags) ->
         tls.use(KevlarArgs(ca_cert_paths=(own,), client_cert_path=own, client_key_path=key))
     else:
         monkeypatch.setenv("SSL_CERT_FILE", own)
-    tls.context.cache_clear()
+        tls.use(KevlarArgs())
     try:
         play(_serves, tmp_path, how={"secure": secure})
     finally:
         tls.use(KevlarArgs())
-        tls.context.cache_clear()
 
 
 @pytest.mark.parametrize(

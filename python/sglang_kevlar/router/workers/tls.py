@@ -6,22 +6,34 @@ import ssl
 from functools import cache
 
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.server.certificates import RenewedContext
 
 _args = KevlarArgs()
 
 
 def use(args: KevlarArgs) -> None:
-    """Use the --ca-cert-paths and --client-cert-path of this launch. Call this before the first `context`."""
+    """Use the --ca-cert-paths and --client-cert-path of this launch."""
     global _args
     _args = args
+    _renewed.cache_clear()
+
+
+def context() -> ssl.SSLContext:
+    """The client context for a new connection. It also trusts the host's CA store, which SSL_CERT_FILE overrides.
+
+    Raises OSError if a file of --ca-cert-paths or --client-cert-path has never been usable.
+    """
+    return _renewed().current()
 
 
 @cache
-def context() -> ssl.SSLContext:
-    """The client context. It also trusts the host's CA store, which SSL_CERT_FILE overrides.
+def _renewed() -> RenewedContext:
+    store = ssl.get_default_verify_paths()
+    own = (*_args.ca_cert_paths, _args.client_cert_path, _args.client_key_path)
+    return RenewedContext((*own, store.cafile, store.capath), _load)
 
-    Raises OSError if a file of --ca-cert-paths or --client-cert-path is unusable.
-    """
+
+def _load() -> ssl.SSLContext:
     ssl_context = ssl.create_default_context()
     for path in _args.ca_cert_paths:
         ssl_context.load_verify_locations(path)

@@ -258,10 +258,6 @@ def _check_admin_port(kevlar: KevlarArgs, server_args: ServerArgs) -> None:
         raise LaunchRefusedError(
             f"--admin-port {kevlar.admin_port}: --port is the same; choose another port for one of them"
         )
-    if server_args.enable_ssl_refresh:
-        raise LaunchRefusedError(
-            "--enable-ssl-refresh: does not renew the certificate of --admin-port; leave one of them out"
-        )
 
 
 def _set_up_prometheus_port(kevlar: KevlarArgs, server_args: ServerArgs) -> None:

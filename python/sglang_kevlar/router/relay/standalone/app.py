@@ -22,7 +22,7 @@ from sglang_kevlar.router.relay.standalone.idempotency import RESUMABLE_HEADER, 
 from sglang_kevlar.router.relay.standalone.keys import KeyCheck
 from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
 from sglang_kevlar.router.workers.discovery import routes
-from sglang_kevlar.server import admin_routes, probe_paths
+from sglang_kevlar.server import admin_routes, connection_limit, probe_paths
 from sglang_kevlar.server.admin_port import AdminGate
 from sglang_kevlar.server.early_keep_alive import EarlyKeepAlive
 from sglang_kevlar.server.error_formats import EXPOSED_HEADERS
@@ -39,8 +39,9 @@ def application(router: StandaloneRouter, settings: Settings, metrics: NoMetrics
     app = NoResumableStreams(RelayMiddleware(app, args, router.relay, sglang_routes.find_endpoint))
     if http.api_key or http.admin_api_key:
         app = MessagesKey(KeyCheck(app, http.api_key, http.admin_api_key), http.api_key)
+    admin_paths = frozenset({routes.PATH, *filter(sglang_routes.is_admin_path, sglang_routes.BY_PATH)})
+    connection_limit.configure(is_router=True, admin_paths=admin_paths, on_refused=metrics.refused)
     if args.max_concurrent_requests > 0 or args.request_timeout_secs:
-        admin_paths = frozenset({routes.PATH, *filter(sglang_routes.is_admin_path, sglang_routes.BY_PATH)})
         app = Limits(app, args, admin_paths, metrics, router.failover.slots)
     app = CORSMiddleware(
         EarlyKeepAlive(app, args),

@@ -32,6 +32,7 @@ _WITHOUT_EFFECT: dict[str, str | int] = {
     "--bucket-e2e-request-latency": "+",
     "--enable-trace": 0,
     "--otlp-traces-endpoint": 1,
+    "--enable-ssl-refresh": 0,  # a router always reloads its certificate
 }
 #: Our other flags concern worker groups or token mode.
 EFFECTIVE_FLAGS = frozenset(cli.option(name) for name, flag in flag_table.FLAGS.items() if flag.relay_mode)

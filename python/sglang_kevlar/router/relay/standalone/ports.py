@@ -8,7 +8,7 @@ from typing import Any
 from starlette.types import ASGIApp
 
 from sglang_kevlar.router.relay.standalone.flags import HttpArgs, Settings
-from sglang_kevlar.server import admin_port, connections
+from sglang_kevlar.server import admin_port, certificates, connections
 from sglang_kevlar.server.plugin import Service
 
 
@@ -16,6 +16,7 @@ def open_ports(app: ASGIApp, settings: Settings) -> tuple[str, list[Service]]:
     """The URL for clients, and a server for each port. Raises OSError with a message that names the flag."""
     args, http = settings.kevlar, settings.http
     _check_certificates(http)
+    certificates.renew_served()
     listener = admin_port.bind("--port", http.host, http.port)
     listener.listen()  # until then, another socket could be bound to the same port
     options: dict[str, Any] = {"timeout_keep_alive": settings.keep_alive_timeout_s, "log_config": None, "ws": "none"}

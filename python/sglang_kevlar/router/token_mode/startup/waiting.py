@@ -24,7 +24,7 @@ from sglang_kevlar.router.workers.discovery.registry import WorkerRegistry
 from sglang_kevlar.router.workers.probe import ServerInfo
 from sglang_kevlar.router.workers.source import ExternalWorkers
 from sglang_kevlar.router.workers.table import ExternalWorker
-from sglang_kevlar.server import probe_paths
+from sglang_kevlar.server import certificates, probe_paths
 from sglang_kevlar.server.admin_port import ExtraPort, tls_of
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.server.http_protocol import HttpProtocol, lengthen_idle_timeout
@@ -87,6 +87,7 @@ def first_server(args: KevlarArgs, paths: Paths, sockets: Sequence[int], server_
         level = server_args.log_level_http or server_args.log_level
         listening = [socket.socket(fileno=each) for each in sockets]
         lengthen_idle_timeout()
+        certificates.renew_served()
         options = {"timeout_keep_alive": envs.SGLANG_TIMEOUT_KEEP_ALIVE.get(), **tls_of(server_args)}
         port = _Port(app, [], listening, http=HttpProtocol, log_level=level, **options)
         found = pod_watches(args, servers)
