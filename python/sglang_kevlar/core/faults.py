@@ -50,7 +50,7 @@ class Fault:
     message: str
     #: whether the fault counts for the worker's --error-budget once another worker has served the request
     blames_worker: bool = False
-    #: whether a `QUEUE_FULL` stands for a missing worker, for which a new request waits too
+    #: whether a `QUEUE_FULL` stands for a missing worker or the router's own trouble; a new request waits too
     is_outage: bool = False
     #: of a `TOO_LONG`: the lengths that the worker has named; 0 if it has not
     prompt_tokens: int = 0
@@ -158,7 +158,8 @@ class AttemptBudget:
         timeout_s = STREAM_QUEUE_FULL_TIMEOUT_S if at.output else QUEUE_FULL_TIMEOUT_S
         if now - self._waits_since <= timeout_s:
             return Decision(Step.WAIT)
-        why = f"its worker's queue has been full for {timeout_s:g} s: {fault.message}"
+        what = "it has waited" if fault.is_outage else "its worker's queue has been full"
+        why = f"{what} for {timeout_s:g} s: {fault.message}"
         return Decision(Step.END, failure=Failure(503, why, "queue_full", RETRY_AFTER_S))
 
     def _after_failure(self, fault: Fault, at: Situation, other: int | None, has_progressed: bool) -> Decision:

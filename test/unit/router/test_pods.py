@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,13 +13,16 @@ import msgspec
 import pytest
 
 from kevlar_testing.fakes.cluster_stand_in import ClusterStandIn
-from kevlar_testing.fakes.external_worker_world import ExternalWorkerWorld, play
+from kevlar_testing.fakes.external_worker_world import Calls, ExternalWorkerWorld, play, right
 from kevlar_testing.fakes.mock_worker import StandIn, answer
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.router.workers.discovery import pod_watch
 from sglang_kevlar.router.workers.discovery.kubernetes_api import Cluster
 from sglang_kevlar.router.workers.discovery.pod_types import Pod, PodList
 from sglang_kevlar.router.workers.discovery.pod_watch import PodWatch
+from sglang_kevlar.router.workers.discovery.pod_workers import NOT_READY, LivePod, PodWorkers
+from sglang_kevlar.router.workers.discovery.registry import WorkerRegistry
+from sglang_kevlar.router.workers.source import ExternalWorkers
 from sglang_kevlar.router.workers.table import WorkerAddress
 
 pytestmark = pytest.mark.gate
@@ -82,7 +86,7 @@ def test_unready_pod_gets_no_new_requests(tmp_path) -> None:
         address = world.groups.snapshot()[busy]["host"]
         await cluster.pod(names[address], address, ready=False)
         await world.serving(1)
-        assert world.groups.snapshot()[busy]["cause"] == pod_watch.NOT_READY
+        assert world.groups.snapshot()[busy]["cause"] == NOT_READY
         others = [world.ask(f"n{i}", [i, 7], 5) for i in range(4)]
         for client in (*others, running):
             await world.until(client.ended.is_set)
@@ -92,6 +96,67 @@ def test_unready_pod_gets_no_new_requests(tmp_path) -> None:
         await world.serving(2)
 
     play_in_cluster(script, tmp_path)
+
+
+def test_pods_that_return_with_each_others_addresses_both_get_requests(tmp_path) -> None:
+    async def script(world: ExternalWorkerWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
+        await cluster.pod("b", "127.0.0.2")
+        await world.serving(2)
+        await cluster.pod("a", HERE, ready=False)
+        await cluster.pod("b", "127.0.0.2", ready=False)
+        await world.serving(0)
+        await cluster.pod("a", "127.0.0.2")
+        await cluster.pod("b", HERE)
+        await world.serving(2)
+        clients = [world.ask(f"r{i}", [i, 7]) for i in range(6)]
+        await world.until(lambda: all(client.ended.is_set() for client in clients))
+        assert all(map(right, clients)) and servers[0].asked and servers[1].asked
+
+    play_in_cluster(script, tmp_path)
+
+
+def test_pod_whose_key_is_posted_stays_in_service_discovery(tmp_path) -> None:
+    async def script(world: ExternalWorkerWorld, cluster: ClusterStandIn, servers: list[StandIn]) -> None:
+        await Calls(world).add(servers[0].url, api_key="new")
+        await cluster.pod("a", HERE)
+        await cluster.pod("b", "127.0.0.2")
+        await world.serving(2)
+        assert [worker.named.key for worker in world.servers.active_workers()] == ["new", None]
+        await cluster.delete("a")
+        await world.until(lambda: [g["name"] for g in world.groups.snapshot()] == [servers[1].url])
+
+    play_in_cluster(script, tmp_path)
+
+
+X, Y = "http://127.0.0.1:1", "http://127.0.0.2:1"
+#: What the API server reports of each pod, in order: its URL and whether it is ready, or None at its deletion. The
+#: first report is the start. Then the pod that must have each address in the end.
+HISTORIES = {
+    "swap": ({"a": [(X, True), (X, False), (Y, False), (Y, True)], "b": [(Y, True), (Y, False), (X, True)]}, "ba"),
+    "swap unnoticed by the probes": ({"a": [(X, True), (Y, True)], "b": [(Y, True), (X, True)]}, "ba"),
+    "successor of an unready pod": ({"a": [(X, True), (X, False), None], "b": [None, (X, False), (X, True)]}, "b"),
+    "successor of a pod that stays": ({"a": [(X, True), (X, False)], "b": [None, (X, True)]}, "b"),
+    "successor of a pod on a lost node": ({"a": [(X, True), None], "b": [None, (X, True)]}, "b"),
+}
+
+
+@pytest.mark.parametrize("selectors", [{"a": "all", "b": "all"}, {"a": "prefill", "b": "decode"}], ids=["one", "two"])
+@pytest.mark.parametrize("name", HISTORIES)
+def test_each_ready_pod_is_a_worker_after_events_in_any_order(name: str, selectors, monkeypatch) -> None:
+    histories, owners = HISTORIES[name]
+    monkeypatch.setattr(ExternalWorkers, "_start_watch", lambda *_: None)
+    monkeypatch.setattr(ExternalWorkers, "forget", lambda source, worker: source.table.forget(worker, 0.0))
+    for order in set(itertools.permutations("".join(pod * len(each[1:]) for pod, each in histories.items()))):
+        registry = WorkerRegistry(ExternalWorkers(KevlarArgs(), 0, [], lambda _: None), None, None)
+        workers, reports = PodWorkers(registry), {pod: iter(each) for pod, each in histories.items()}
+        for labels in selectors.values():
+            workers.replace(labels, [])
+        for pod in (*histories, *order):
+            report = next(reports[pod])
+            live = report and LivePod(WorkerAddress(report[0], None, pod, selectors[pod]), report[1])
+            workers.update(selectors[pod], pod, live)
+        found = sorted((worker.url, worker.named.pod, worker.withheld) for worker in registry.active_workers())
+        assert found == [(url, pod, "") for url, pod in zip((X, Y), owners, strict=False)], order
 
 
 def test_changes_are_found_after_any_watch_interruption(tmp_path) -> None:

@@ -30,6 +30,7 @@ from sglang_kevlar.router.relay.resume import coverage, probe
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.relay.worker_client import WorkerClient, runs_model
+from sglang_kevlar.router.workers import own_trouble
 from sglang_kevlar.router.workers.admin_key import admin_key_of
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.table import ExternalWorker
@@ -197,13 +198,14 @@ def _new_rid(request: HttpRequest) -> str:
 
 async def _problem_at(worker: ExternalWorker, request: HttpRequest, args: KevlarArgs) -> str:
     """Send an admin request to a worker. Returns why it failed; empty if it did not."""
-    http = WorkerHttp(worker.url, admin_key_of(worker.named, args) or worker.named.key)
-    exchange = http.exchange(request.method, request.target, request.header_lines(http.key is not None), request.body)
+    http = WorkerHttp(worker.url, admin_key_of(worker.named, args) or worker.named.key, host=worker.http.host)
+    headers = request.header_lines(http.key is not None)
+    exchange = http.exchange(request.method, request.target, headers, request.body, may_use_reserve=True)
     try:
         async with asyncio.timeout(BROADCAST_TIMEOUT_S), exchange as (status, connection):
             text = (await connection.read()).decode(errors="replace")
     except OSError as error:
-        return str(error) or type(error).__name__
+        return own_trouble.cause_of(error, worker.url) or str(error) or type(error).__name__
     finally:
         http.close()
     if status == 401:

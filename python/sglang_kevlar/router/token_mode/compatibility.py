@@ -151,7 +151,8 @@ class WorkerCompatibility:
             while pending := self._workers.keys() - compared_again:  # workers may join meanwhile
                 worker = self._workers[pending.pop()]
                 compared_again.add(worker.server.url)
-                await self._compare_worker(worker.server, worker.info)
+                current = (each.named for each in self._known.values() if each.url == worker.server.url)
+                await self._compare_worker(next(current, worker.server), worker.info)  # its key may have changed
         except TimeoutError:
             logger.warning("The router takes the workers' new settings once the responses that use the old ones end.")
             self._may_reload = True

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import ipaddress
 import socket
-from contextlib import closing, suppress
-from urllib.parse import urlsplit
+from contextlib import closing
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
+from sglang_kevlar.router.workers import own_trouble
+from sglang_kevlar.router.workers.host_name import HostName
 from sglang_kevlar.router.workers.http import ServerConnection, WorkerHttp
-from sglang_kevlar.router.workers.probe import PROBE_INTERVAL_S, NotReadyError, UnusableWorkerError, server_info
+from sglang_kevlar.router.workers.probe import (
+    PROBE_INTERVAL_S,
+    NotAskedError,
+    NotReadyError,
+    UnusableWorkerError,
+    server_info,
+)
 from sglang_kevlar.router.workers.server_info import ServerFacts, facts_of
 
 #: Interval between two lookups of a worker's host name.
@@ -29,9 +35,12 @@ async def wait_for_exit(http: WorkerHttp, idle: ServerConnection) -> Loss:
         while True:
             await idle.end()
             idle.close()
-            # A failed lookup says nothing about the worker. If lookups keep failing, so do the polls.
-            with suppress(socket.gaierror):
+            try:
                 idle = await http.connect()
+            except OSError as error:
+                # The monitor decides about a name that is gone.
+                if not (isinstance(error, socket.gaierror) or own_trouble.cause_of(error, http.url)):
+                    raise
             await asyncio.sleep(PROBE_INTERVAL_S)  # a proxy may close idle connections immediately
     except OSError as error:
         facts = FailureFacts(is_from_outside=_is_network_error(error))
@@ -58,35 +67,28 @@ async def wait_for_other_server(http: WorkerHttp, facts: ServerFacts) -> Loss:
 
     Open connections, and so the polls, stay with the old address, while new connections go to the new one.
     """
-    host = urlsplit(http.url).hostname or ""
-    if _is_address(host):
+    host = http.host
+    if host.is_address:
         await asyncio.Future()
     known = await _resolve(host)
     while True:
         await asyncio.sleep(RESOLVE_INTERVAL_S)
         if (found := await _resolve(host)) and found != known:
-            known = found
-            with closing(WorkerHttp(http.url, http.key)) as fresh:
+            with closing(http.fresh()) as fresh:
                 try:
                     why = facts_of(await server_info(fresh)).difference(facts)
+                except NotAskedError:
+                    continue
                 except (NotReadyError, UnusableWorkerError) as error:
                     why = f"it {error}"
             if why:
-                return Loss("network", f"{host} has moved to another server: {why}", clock.monotonic())
+                return Loss("network", f"{host.name} has moved to another server: {why}", clock.monotonic())
+            known = found
 
 
-def _is_address(host: str) -> bool:
+async def _resolve(host: HostName) -> set[str]:
+    """Empty if the name is gone."""
     try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
-
-
-async def _resolve(host: str) -> set[str]:
-    """Empty if the lookup fails."""
-    try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        return set(await host.addresses())
     except OSError:
         return set()
-    return {str(address[0]) for *_, address in found}

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Mapping
 from typing import Any
 
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.finish_reasons import is_out_of_memory
+from sglang_kevlar.router.workers import own_trouble
 
 #: An operator's limit on a request's duration (SGLANG_REQ_RUNNING_TIMEOUT), which another worker must not extend.
 RUNNING_TIMEOUT = "Request running timeout reached"
@@ -66,6 +68,10 @@ def _number(pattern: re.Pattern[str], message: str) -> int:
 def of_error(error: OSError | FaultError, url: str) -> Fault:
     if isinstance(error, FaultError):
         return error.fault
+    if isinstance(error, socket.gaierror):
+        return queue_full(f"the router cannot look up the host of {url} ({error.strerror})", is_outage=True)
+    if cause := own_trouble.cause_of(error, url):  # it costs the request no attempt, and the worker no blame
+        return queue_full(cause, is_outage=True)
     return broken(f"the connection to {url} broke ({type(error).__name__}: {error})")
 
 

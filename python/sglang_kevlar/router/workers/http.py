@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
+import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -19,7 +21,9 @@ import msgspec
 
 from sglang_kevlar.core.fleet import ROUTER_HEADER
 from sglang_kevlar.router.workers import tls
+from sglang_kevlar.router.workers.host_name import HostName
 from sglang_kevlar.runtime.processes.port_probe import NOT_LISTENING, leads_to_itself
+from sglang_kevlar.server import descriptors
 
 #: Size limit of a response that is not streamed.
 MAX_RESPONSE_BYTES = 256 << 20
@@ -60,6 +64,7 @@ class ServerConnection(asyncio.Protocol):
         "is_complete",
         "is_lost",
         "is_reusable",
+        "may_stay_idle",
         "on_change",
     )
 
@@ -84,6 +89,8 @@ class ServerConnection(asyncio.Protocol):
         #: Whether the connection can carry another request.
         self.is_reusable = False
         self.is_lost = False
+        #: False if descriptors were scarce when it was opened. A pool would keep it from other workers' requests.
+        self.may_stay_idle = True
         #: Called when the connection is lost, and when a response completes, even if its consumer has stopped reading.
         self.on_change: Callable[[ServerConnection], None] = lambda _: None
 
@@ -157,7 +164,8 @@ class ServerConnection(asyncio.Protocol):
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserError as error:
-            self._fail(NotHttpError(f"the response is not HTTP: {error}"))
+            is_out_of_memory = isinstance(error.__context__, MemoryError)
+            self._fail(_out_of_memory() if is_out_of_memory else NotHttpError(f"the response is not HTTP: {error}"))
             self._transport.abort()
         if self._pending_bytes > MAX_HEAD_BYTES:
             self._fail(ConnectionError(f"the response's headers are longer than {MAX_HEAD_BYTES >> 10} KiB"))
@@ -208,10 +216,17 @@ class ServerConnection(asyncio.Protocol):
         self.on_change(self)
 
     def _fail(self, error: Exception) -> None:
+        if isinstance(error, MemoryError):
+            error = _out_of_memory()
         for future in (self._began, self._ended) if hasattr(self, "_began") else ():
             if not future.done():
                 future.set_exception(error)
                 future.exception()  # mark it as retrieved: only one of the two may be awaited
+
+
+def _out_of_memory() -> OSError:
+    """Callers handle OSError, and `own_trouble` knows this one."""
+    return OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
 
 
 def _ignore(_: bytes) -> None:
@@ -221,40 +236,55 @@ def _ignore(_: bytes) -> None:
 class WorkerHttp:
     """The connection pool for one worker. Redirects are not followed, so the worker cannot send us elsewhere."""
 
-    def __init__(self, url: str, key: str | None, admin_key: str | None = None) -> None:
-        """``key``: sent with each request. ``admin_key``: sent instead to the worker's admin routes."""
-        self.url, self.key = url, key
+    def __init__(self, url: str, key: str | None, admin_key: str | None = None, host: HostName | None = None) -> None:
+        """``key``, ``admin_key``: see `use_keys`. ``host``: that of another pool, with the addresses that it knows."""
+        self.url = url
         parts = urlsplit(url)
         self._secure = parts.scheme == "https"
-        self._host, self._port = parts.hostname or "", parts.port or (443 if self._secure else 80)
-        self._head, self._admin_head = _head(parts.netloc, key), _head(parts.netloc, admin_key or key)
+        self.host = host or HostName(parts.hostname or "")
+        self._port = parts.port or (443 if self._secure else 80)
+        self.use_keys(key, admin_key)
         #: Path prefix: a proxy may serve several workers, each under its own path.
         self._path = parts.path.encode()
         self._idle: list[ServerConnection] = []
         self._is_closed = False
+
+    def use_keys(self, key: str | None, admin_key: str | None) -> None:
+        """``key``: sent with each request from now on. ``admin_key``: sent instead to the worker's admin routes."""
+        self.key, self._admin_key = key, admin_key
+        netloc = urlsplit(self.url).netloc
+        self._head, self._admin_head = _head(netloc, key), _head(netloc, admin_key or key)
+
+    def fresh(self) -> WorkerHttp:
+        """An empty pool for the same worker."""
+        return WorkerHttp(self.url, self.key, self._admin_key, self.host)
 
     async def ask(
         self, *paths: str, body: Any = None, seconds: float | None = None, headers: bytes = b""
     ) -> tuple[int, Any]:
         """Send a request. Returns the status and the parsed JSON, which is None for other content. Raises OSError.
 
-        Without a ``body`` this is a GET. After a 404 the next of ``paths`` is tried.
+        Without a ``body`` this is a GET. After a 404 the next of ``paths`` is tried. A request that ends within
+        ``seconds`` may use the descriptors that are reserved for the router itself.
         """
         status, content = 0, b""
-        async with asyncio.timeout(seconds):
-            for path in paths:
-                async with self.stream(path, body, headers) as (status, connection):
-                    content = await connection.read()
-                if status != 404:
-                    break
-        return status, parsed(content)
+        try:
+            async with asyncio.timeout(seconds):
+                for path in paths:
+                    async with self.stream(path, body, headers, seconds is not None) as (status, connection):
+                        content = await connection.read()
+                    if status != 404:
+                        break
+            return status, parsed(content)
+        except MemoryError:
+            raise _out_of_memory() from None
 
     def stream(
-        self, path: str, body: Any = None, headers: bytes = b""
+        self, path: str, body: Any = None, headers: bytes = b"", may_use_reserve: bool = False
     ) -> AbstractAsyncContextManager[tuple[int, ServerConnection]]:
         """`exchange` for a JSON ``body``. Without one this is a GET."""
         method, data = (b"GET", b"") if body is None else (b"POST", msgspec.json.encode(body))
-        return self.exchange(method, path.encode(), JSON_HEADER + headers, data)
+        return self.exchange(method, path.encode(), JSON_HEADER + headers, data, may_use_reserve=may_use_reserve)
 
     @asynccontextmanager
     async def exchange(
@@ -265,17 +295,19 @@ class WorkerHttp:
         body: bytes,
         on_sending: Callable[[], None] = lambda: None,
         is_idempotent: bool = True,
+        may_use_reserve: bool = False,
     ) -> AsyncIterator[tuple[int, ServerConnection]]:
         """Send a request, and yield the status and the connection that carries the response. Raises OSError.
 
         ``target``: path and query. ``headers``: additional header lines. ``on_sending``: called when there is a
-        connection, so that the worker may get the request. ``is_idempotent``: the request may be sent twice. If the
-        block raises, the connection is closed, which makes the worker abort the request.
+        connection, so that the worker may get the request. ``is_idempotent``: the request may be sent twice.
+        ``may_use_reserve``: see `connect`. If the block raises, the connection is closed, which makes the worker abort
+        the request.
         """
         own_headers = self._admin_head if target.partition(b"?")[0] in _ADMIN_PATHS else self._head
         head = b"%b %b%b HTTP/1.1\r\n%b%b" % (method, self._path, target, own_headers, headers)
         request = b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body)
-        connection, status = await self._send(request, on_sending, is_idempotent)
+        connection, status = await self._send(request, on_sending, is_idempotent, may_use_reserve)
         del request  # a copy of the body, which would otherwise last as long as the response
         try:
             yield status, connection
@@ -285,7 +317,7 @@ class WorkerHttp:
         self._release(connection)
 
     async def _send(
-        self, request: bytes, on_sending: Callable[[], None], is_idempotent: bool
+        self, request: bytes, on_sending: Callable[[], None], is_idempotent: bool, may_use_reserve: bool
     ) -> tuple[ServerConnection, int]:
         if self._idle and is_idempotent:
             connection = self._idle.pop()
@@ -295,42 +327,66 @@ class WorkerHttp:
                 return connection, await _status(connection, request)
             except ConnectionError:
                 pass  # The worker may just have closed the idle connection. Retry once on a new one.
-        connection = await self.connect()
+        connection = await self.connect(may_use_reserve)
         on_sending()
         return connection, await _status(connection, request)
 
-    async def connect(self) -> ServerConnection:
-        """Open a new connection. Raises OSError if nothing listens."""
-        context, name = (tls.context(), self._host) if self._secure else (None, None)
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            transport, connection = await asyncio.get_running_loop().create_connection(
-                ServerConnection, self._host, self._port, ssl=context, server_hostname=name
-            )
-        if leads_to_itself(transport.get_extra_info("socket").fileno()):
+    async def connect(self, may_use_reserve: bool = True) -> ServerConnection:
+        """Open a new connection. Raises OSError if nothing listens.
+
+        ``may_use_reserve``: False for a client's request, which must leave descriptors for polls and probes.
+        """
+        budget = descriptors.budget()
+        if not may_use_reserve and descriptors.lowest_free() >= budget.ceiling:
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        transport, connection = await self._open(tls.context() if self._secure else None, CONNECT_TIMEOUT_S)
+        descriptor = transport.get_extra_info("socket").fileno()
+        if leads_to_itself(descriptor):
             connection.close()
             raise ConnectionRefusedError(errno.ECONNREFUSED, NOT_LISTENING)
+        connection.may_stay_idle = descriptor < budget.base + budget.for_clients // 2
         return connection
 
     async def touch(self, seconds: float) -> None:
         """Open a TCP connection and close it, which takes only the worker's kernel. Raises OSError."""
-        async with asyncio.timeout(seconds):
-            _, writer = await asyncio.open_connection(self._host, self._port)
-        writer.close()
+        transport, _ = await self._open(None, seconds)
+        transport.close()
 
     async def speaks_tls(self) -> bool:
         """Whether the worker accepts a TLS handshake, even though its URL has ``http://``."""
-        context = ssl._create_unverified_context()
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                _, writer = await asyncio.open_connection(self._host, self._port, ssl=context)
+            transport, _ = await self._open(ssl._create_unverified_context(), CONNECT_TIMEOUT_S)
         except OSError:
             return False
-        writer.close()
+        transport.close()
         return True
+
+    async def _open(self, context: ssl.SSLContext | None, seconds: float) -> tuple[asyncio.Transport, ServerConnection]:
+        """Connect to the first of the host's addresses that accepts. Raises OSError."""
+        loop = asyncio.get_running_loop()
+        name = None if context is None else self.host.name
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                addresses = await self.host.addresses()
+        except TimeoutError:
+            raise socket.gaierror(socket.EAI_AGAIN, "the lookup has timed out") from None
+        errors: list[OSError] = []
+        async with asyncio.timeout(seconds):
+            for address in addresses:
+                try:
+                    return await loop.create_connection(
+                        ServerConnection, address, self._port, ssl=context, server_hostname=name
+                    )
+                except MemoryError:
+                    raise _out_of_memory() from None
+                except OSError as error:
+                    errors.append(error)
+        raise max(errors, key=_relevance)
 
     def _release(self, connection: ServerConnection) -> None:
         """Return the connection to the pool as soon as its response is complete."""
-        if connection.is_reusable and len(self._idle) < MAX_IDLE_CONNECTIONS and not self._is_closed:
+        has_place = len(self._idle) < MAX_IDLE_CONNECTIONS and not self._is_closed
+        if connection.is_reusable and connection.may_stay_idle and has_place:
             self._idle.append(connection)
             connection.on_change = self._idle.remove
         elif connection.is_complete or connection.is_lost:
@@ -342,6 +398,14 @@ class WorkerHttp:
         self._is_closed = True
         for connection in list(self._idle):
             connection.close()
+
+
+def _relevance(error: OSError) -> int:
+    """Which error explains why no address of a host has worked. One of them is often of an IP version that the router's
+    host lacks, or on which the worker does not listen."""
+    if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH):
+        return 0
+    return 1 if isinstance(error, ConnectionRefusedError) else 2
 
 
 def _head(host: str, key: str | None) -> bytes:

@@ -11,9 +11,9 @@ stays in any case, and keeps the epoch from ending.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 
 import msgspec
 
@@ -25,13 +25,15 @@ from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.step_times import hardware_name
-from sglang_kevlar.router.workers import health
+from sglang_kevlar.router.workers import health, own_trouble
 from sglang_kevlar.router.workers.addresses import is_unreachable
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.silence import MAX_POLL_GAP_S, WorkerPoll, WorkerSilence
 from sglang_kevlar.router.workers.table import ExternalWorker
 from sglang_kevlar.router.workers.worker_channel import WorkerChannel
+
+logger = logging.getLogger(__name__)
 
 #: Beyond this share of its KV cache in use, a worker may keep the next request waiting although its queue is empty.
 #: SGLang reserves the rest for the tokens that running requests will generate.
@@ -55,6 +57,15 @@ ENCODE_POLLS = 3
 NO_REPLICA_GRACE_S = 1.5
 #: Names of the same route, newest first.
 _LIVENESS_PATHS = ("/model_info", "/get_model_info")
+
+
+class _OwnTroubleError(Exception):
+    """A poll has failed for a cause in the router, and says nothing about the worker."""
+
+    def __init__(self, cause: str, is_refusal: bool) -> None:
+        """``is_refusal``: the router's key or certificates do not fit this worker, whereas they may fit others."""
+        super().__init__(cause)
+        self.is_refusal = is_refusal
 
 
 class WorkerMonitor:
@@ -89,13 +100,20 @@ class WorkerMonitor:
         #: Asks the worker for a token while `WorkerSilence.needs_probe`.
         self.probe: asyncio.Task[None] | None = None
         self.passed_probes = 0
+        #: The router's own trouble at the last poll; empty if it had none.
+        self._own_trouble = ""
+        #: Monotonic time of the last poll that was not refused, or at which new tokens had arrived.
+        self._usable_at = clock.monotonic()
 
     async def is_alive(self, lifecycle: GroupLifecycle) -> bool:
         """Whether the worker is alive after a connection to it broke. Waits until it responds or its epoch ends."""
         while lifecycle.is_ready:
-            with suppress(OSError):
+            try:
                 if (await self.http.ask(*_LIVENESS_PATHS, seconds=POLL_TIMEOUT_S))[0] < 500:
                     break
+            except OSError as error:
+                if own_trouble.cause_of(error, self.http.url):
+                    break  # nothing speaks against the worker, and the wait would have no end
             await asyncio.sleep(FAST_POLL_INTERVAL_S)
         return lifecycle.is_ready
 
@@ -111,7 +129,15 @@ class WorkerMonitor:
             if not silent_for:
                 first_unanswered_at = clock.monotonic()
             waiting, to_encode = (len(channel.on_next_answer), channel.tokens_to_encode) if channel else (0, 0)
-            silent = await self._why_silent()
+            try:
+                silent = await self._why_silent()
+            except _OwnTroubleError as trouble:
+                seen, tokens = tokens, channel.tokens if channel else 0
+                if (loss := self._judge_own_trouble(trouble, has_output=tokens != seen)) is not None:
+                    return loss
+                polled_at = clock.monotonic()
+                continue
+            self._own_trouble, self._usable_at = "", clock.monotonic()
             poll, now = await self._poll(responds=not silent), clock.monotonic()
             # Only time during which we polled counts, and a worker that generates tokens is alive however slow it is.
             elapsed, polled_at = min(now - polled_at, MAX_POLL_GAP_S), now
@@ -132,7 +158,23 @@ class WorkerMonitor:
                 del channel.on_next_answer[:waiting]
                 if (loss := self._judge_scheduler(channel, poll, now)) is not None:
                     return loss
-            self._on_suspicion(silent or self.silence.suspicion or self.unready)
+            nameless = f"the host name of {self.http.url} no longer exists" if self.http.host.is_gone else ""
+            if nameless and (channel is None or channel.running <= len(channel.waiting_for_capacity)):
+                return Loss("network", nameless, now)  # not earlier: a terminating pod finishes its requests
+            self._on_suspicion(nameless or silent or self.silence.suspicion or self.unready)
+
+    def _judge_own_trouble(self, trouble: _OwnTroubleError, has_output: bool) -> Loss | None:
+        """The worker keeps its requests. If it refuses the router, new requests prefer other workers, and it is given
+        up after --hold-timeout without output: no poll could show that it hangs."""
+        cause, now = str(trouble), clock.monotonic()
+        if cause != self._own_trouble:
+            logger.warning("Cannot poll %s, which keeps its requests: %s", self.http.url, cause)
+            self._own_trouble = cause
+        if has_output or not trouble.is_refusal:
+            self._usable_at = now
+        if trouble.is_refusal:
+            self._on_suspicion(cause)
+        return Loss("unfit", cause, self._usable_at) if now - self._usable_at > self._args.hold_timeout else None
 
     def _may_be_silent(self, now: float) -> bool:
         """Whether a lack of tokens is no reason to take the worker's requests away."""
@@ -174,11 +216,19 @@ class WorkerMonitor:
         return drainer is not None and await drainer.spare_unresumable(self._worker.lifecycle, cause)
 
     async def _why_silent(self) -> str:
-        """Empty if the worker's HTTP server responds. The response also updates the worker's weight version."""
+        """Empty if the worker's HTTP server responds. The response also updates the worker's weight version.
+
+        Raises _OwnTroubleError.
+        """
         try:
             status, model_info = await self.http.ask(*_LIVENESS_PATHS, seconds=POLL_TIMEOUT_S)
         except OSError as error:
+            if cause := own_trouble.cause_of(error, self.http.url):
+                raise _OwnTroubleError(cause, is_refusal=not own_trouble.shortage(error)) from None
             return f"{self.http.url} does not respond: {type(error).__name__} {error}"
+        if status in (401, 403):
+            cause = f"{self.http.url} refuses the router's API key (status {status}); POST /workers sets another one"
+            raise _OwnTroubleError(cause, is_refusal=True)
         if status >= 500:
             return f"{self.http.url} returned status {status}"
         if isinstance(model_info, dict) and isinstance(version := model_info.get("weight_version"), str):

@@ -20,6 +20,7 @@ from typing import Any, TypeAlias
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_limits import GroupLimits
+from sglang_kevlar.router.workers import own_trouble
 from sglang_kevlar.router.workers.http import NotHttpError, WorkerHttp
 
 logger = logging.getLogger(__name__)
@@ -51,6 +52,10 @@ class NotReadyError(Exception):
     """The worker does not respond yet. The message follows the worker's URL, as in "is unreachable"."""
 
 
+class NotAskedError(NotReadyError):
+    """The router lacks what it needs to ask the worker."""
+
+
 class UnusableWorkerError(Exception):
     """The address has no usable SGLang server, and waiting will not help. The message follows the worker's URL."""
 
@@ -78,11 +83,14 @@ def served_name(info: ServerInfo) -> str:
 
 
 async def connection_error(http: WorkerHttp, error: OSError) -> NotReadyError | UnusableWorkerError:
-    if isinstance(error, ssl.SSLCertVerificationError):
-        untrusted = f"has a certificate that this host does not trust ({error.verify_message})"
-        return UnusableWorkerError(f"{untrusted}; --ca-cert-paths FILE adds trusted certificates")
+    if shortage := own_trouble.shortage(error):
+        return NotAskedError(f"cannot be asked, because {shortage}")
+    if problem := own_trouble.certificate_problem(error):
+        return UnusableWorkerError(problem)
     if isinstance(error, ssl.SSLError):
         return UnusableWorkerError("does not speak HTTPS; use http://")
+    if isinstance(error, ConnectionResetError) and http.url.startswith("https:"):
+        return NotReadyError("closes the connection; if it requires a client certificate, check --client-cert-path")
     if isinstance(error, NotHttpError | ConnectionResetError) and await http.speaks_tls():
         return UnusableWorkerError("speaks HTTPS; use https://")
     if isinstance(error, NotHttpError):

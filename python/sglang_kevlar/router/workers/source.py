@@ -98,6 +98,7 @@ class ExternalWorkers(GroupSource):
         self.pairs.close()
 
     def _start_watch(self, g: ExternalWorker) -> None:
+        self.update(g, g.named)
         self._tasks[g] = asyncio.get_running_loop().create_task(self._watch(g))
 
     def add(self, named: WorkerAddress) -> None:
@@ -110,6 +111,11 @@ class ExternalWorkers(GroupSource):
             self.forget(gone)
             g = self.table.add(named)
         self._start_watch(g)
+
+    def update(self, g: ExternalWorker, named: WorkerAddress) -> None:
+        """Give a worker another key or pod. Its epoch goes on, and its next request has the new key."""
+        g.named = named
+        g.http.use_keys(named.key, admin_key_of(named, self._args))
 
     def forget(self, g: ExternalWorker) -> None:
         """Remove a worker. Its remaining requests are migrated."""
@@ -155,7 +161,7 @@ class ExternalWorkers(GroupSource):
 
     async def _watch(self, g: ExternalWorker) -> None:
         while True:
-            http = WorkerHttp(g.url, g.named.key, admin_key_of(g.named, self._args))
+            http = g.http = g.http.fresh()
             try:
                 idle = await http.connect()
             except OSError as error:

@@ -18,6 +18,7 @@ from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.group_messages import QUEUE_RULES, REQUEST_PLACES, cache_info
 from sglang_kevlar.core.membership import Event, GroupTable
 from sglang_kevlar.core.queue_rules import QueueRules
+from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 #: At this limit, a new worker evicts the one that has been unreachable for longest.
@@ -53,6 +54,8 @@ class ExternalWorker(KnownGroup):
     def __init__(self, group: int, named: WorkerAddress, args: KevlarArgs) -> None:
         super().__init__(group, "active", args)
         self.named = named
+        #: The connections of the current epoch, or of the current try to begin one.
+        self.http = WorkerHttp(named.url, named.key)
         #: Monotonic time since which the worker has been unreachable; None while it is reachable.
         self.unreachable_since: float | None = None
         #: Why the worker cannot serve, according to this process's last probe; empty if it can.

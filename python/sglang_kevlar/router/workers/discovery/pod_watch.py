@@ -19,12 +19,12 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.router.workers.discovery import kubernetes_api
 from sglang_kevlar.router.workers.discovery.kubernetes_api import Cluster
 from sglang_kevlar.router.workers.discovery.pod_types import Change, Failure, Pod, PodList
+from sglang_kevlar.router.workers.discovery.pod_workers import LivePod, PodWorkers
 from sglang_kevlar.router.workers.discovery.registry import WorkerRegistry
-from sglang_kevlar.router.workers.table import TooManyWorkersError, WorkerAddress
+from sglang_kevlar.router.workers.table import WorkerAddress
 
 logger = logging.getLogger(__name__)
 
-NOT_READY = "its pod is not ready"
 #: The API server ends each watch after the first timeout. A watch that is silent for the second has lost its
 #: connection.
 WATCH_TIMEOUT_S, READ_TIMEOUT_S = 60, 90
@@ -39,7 +39,8 @@ def pod_watches(args: KevlarArgs, servers: WorkerRegistry) -> list[PodWatch]:
     if not args.service_discovery:
         return []
     selectors = filter(None, (args.selector, args.prefill_selector, args.decode_selector))
-    return [PodWatch(kubernetes_api.of_this_pod(), args, servers, labels) for labels in selectors]
+    workers = PodWorkers(servers)
+    return [PodWatch(kubernetes_api.of_this_pod(), args, servers, labels, workers) for labels in selectors]
 
 
 class _WatchExpiredError(Exception):
@@ -51,10 +52,18 @@ class _ApiError(Exception):
 
 
 class PodWatch:
-    def __init__(self, at: Cluster, args: KevlarArgs, servers: WorkerRegistry, labels: Sequence[str]) -> None:
+    def __init__(
+        self,
+        at: Cluster,
+        args: KevlarArgs,
+        servers: WorkerRegistry,
+        labels: Sequence[str],
+        workers: PodWorkers | None = None,
+    ) -> None:
         """``at``: the API server. ``servers``: the registry to keep up to date. ``labels``: a pod must have all of
-        these."""
-        self._cluster, self._registry = at, servers
+        these. ``workers``: shared with the other watches of ``servers``, if there are any."""
+        self._cluster = at
+        self._workers = workers or PodWorkers(servers)
         self._key = args.worker_api_key or servers.key
         self._port = args.service_discovery_port
         namespace = args.service_discovery_namespace
@@ -117,12 +126,7 @@ class PodWatch:
             data = b"".join([chunk async for chunk in _limited(response, _MAX_LIST_BYTES)])
             _check(response.status, data)
         found = msgspec.json.decode(data, type=PodList)
-        pods = {pod.name for pod in found.items}
-        for worker in list(self._registry.active_workers()):
-            if worker.named.pod and worker.named.labels == self.labels and worker.named.pod not in pods:
-                self._registry.leave(worker)
-        for pod in found.items:
-            self._apply(pod)
+        self._workers.replace(self.labels, filter(None, map(self._live, found.items)))
         return found.metadata.resource_version
 
     async def _watch(self, session: aiohttp.ClientSession, version: str) -> str:
@@ -142,26 +146,13 @@ class PodWatch:
                 pod = msgspec.json.decode(change.object, type=Pod)
                 version = pod.metadata.resource_version
                 if change.type != "BOOKMARK":
-                    self._apply(pod, gone=change.type == "DELETED")
+                    self._workers.update(self.labels, pod.name, None if change.type == "DELETED" else self._live(pod))
         return version
 
-    def _apply(self, pod: Pod, gone: bool = False) -> None:
-        """Add, withhold or remove the worker of one pod, according to the pod's state."""
-        servers, url = self._registry, pod.url(self._port)
-        known = next((each for each in servers.active_workers() if each.named.pod == pod.name), None)
-        if known is not None and (gone or pod.is_gone or (pod.is_ready and known.url != url)):
-            servers.leave(known)
-            known = None
-        if gone or pod.is_gone:
-            return
-        if known is not None:
-            if known.withheld != (why := "" if pod.is_ready else NOT_READY):
-                servers.withhold(known, why)
-        elif pod.is_ready:
-            try:
-                servers.register(WorkerAddress(url, self._key, pod.name, self.labels))
-            except TooManyWorkersError as error:
-                logger.error("Ignoring pod %s: %s", pod.name, error)
+    def _live(self, pod: Pod) -> LivePod | None:
+        if pod.is_gone or not pod.status.address:
+            return None
+        return LivePod(WorkerAddress(pod.url(self._port), self._key, pod.name, self.labels), pod.is_ready)
 
 
 def _check(status: int, body: bytes | msgspec.Raw) -> None:

@@ -1,6 +1,6 @@
 """The registry of external workers, which join and leave a running router.
 
-Changes come from the ``/workers`` routes (`routes`) and from Kubernetes (`pod_watch`). This module
+Changes come from the ``/workers`` routes (`routes`) and from Kubernetes (`pod_workers`). This module
 must stay importable without SGLang and torch.
 """
 
@@ -10,6 +10,7 @@ import logging
 from collections.abc import Iterable
 
 import msgspec
+from msgspec.structs import replace
 
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core.group_lifecycle import REMOVED
@@ -37,18 +38,20 @@ class WorkerRegistry:
         return (g for g in self.source.table.groups.values() if g.withheld != REMOVED)
 
     def register(self, named: WorkerAddress) -> None:
-        """Add a worker, cancel its pending removal, or update its API key. Raises TooManyWorkersError."""
+        """Add a worker, cancel its pending removal, or update its API key or its pod. Raises TooManyWorkersError.
+
+        Without a key, a registered worker keeps its own, and any other gets `key`.
+        """
         known = next((each for each in self.source.table.groups.values() if each.url == named.url), None)
         if known is None:
-            self.source.add(named)
+            self.source.add(replace(named, key=named.key or self.key))
             logger.info("%s was added", named.url)
         elif known.withheld == REMOVED:
-            known.named = named
+            self.source.update(known, replace(named, key=named.key or self.key))
             self.withhold(known, "")
-        elif named.key != self.key:
-            known.named = named  # the worker now has its own API key
         else:
-            return
+            # An operator who posts the URL of a pod does not take it out of service discovery.
+            self.source.update(known, replace(named if named.pod else known.named, key=named.key or known.named.key))
         self._save()
 
     def leave(self, worker: ExternalWorker) -> None:

@@ -41,7 +41,7 @@ def install(app: FastAPI, registry: WorkerRegistry, add_admin_route: AddAdminRou
                 # SGLang's CORS policy lets any web page call this server, and no page needs to change workers.
                 raise _RefusedError(HTTPStatus.FORBIDDEN, "FORBIDDEN", "workers cannot be changed from a web page")
             if request.method == "POST":
-                address = _parse_address(registry, request, await request.body())
+                address = _parse_address(request, await request.body())
                 registry.register(address)
                 return _accepted(address.url, "addition")
             if "worker_id" not in request.path_params:
@@ -98,7 +98,7 @@ def _find(registry: WorkerRegistry, worker_id: str) -> ExternalWorker:
     return found
 
 
-def _parse_address(registry: WorkerRegistry, request: Request, body: bytes) -> WorkerAddress:
+def _parse_address(request: Request, body: bytes) -> WorkerAddress:
     bad = HTTPStatus.BAD_REQUEST
     if request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
         raise _RefusedError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "BAD_REQUEST", "Content-Type must be application/json")
@@ -117,7 +117,7 @@ def _parse_address(registry: WorkerRegistry, request: Request, body: bytes) -> W
     if problem := usable_key(key):
         raise _RefusedError(bad, "BAD_REQUEST", f"api_key: {problem}")
     try:
-        return WorkerAddress(worker_url(fields["url"]), key or registry.key)
+        return WorkerAddress(worker_url(fields["url"]), key)
     except ValueError as error:
         raise _RefusedError(bad, "BAD_REQUEST", f"url: {error}") from None
 
