@@ -66,5 +66,10 @@ def test_a_helm_upgrade_of_the_routers_loses_no_stream() -> None:
 
 
 @pytest.mark.usefixtures("cluster_host")
+def test_routers_lose_no_stream_while_workers_are_deleted_evicted_and_swap_addresses() -> None:
+    assert play_without_loss("--nodes=1", "router-pods", "relay-pods") > 0, "the lost pods served no stream"
+
+
+@pytest.mark.usefixtures("cluster_host")
 def test_drop_in_pods_go_through_a_long_restart_with_the_probes_of_public_manifests() -> None:
     subprocess.run([*COMMAND, "try", "--nodes=1", "probes"], check=True, timeout=SCENARIO_TIMEOUT_S)

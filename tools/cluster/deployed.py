@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import nodes
 import yaml
@@ -150,6 +150,11 @@ class Deployed:
         found = json.loads(self.kubectl("get", "pods", f"--selector={labels}", "-o", "json"))["items"]
         running = [pod for pod in found if "deletionTimestamp" not in pod["metadata"]]
         return {pod["metadata"]["name"]: pod["spec"].get("nodeName", "") for pod in running}
+
+    def workers_of(self, router: str) -> list[dict[str, Any]]:
+        """Return what the router in this pod lists at ``/workers``."""
+        ask = 'wget -qO- --header="Authorization: Bearer $SGLANG_KEVLAR_ADMIN_API_KEY" http://127.0.0.1:30000/workers'
+        return json.loads(self.kubectl("exec", router, "--", "/busybox", "sh", "-c", ask))["workers"]
 
     def streams(self, service: str, name: str) -> Streams:
         """``name``: as for `apply`. Clients of a release send the key that the chart has generated."""

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from control_plane import SERVICES
@@ -119,6 +120,15 @@ class Node:
         self._services.stop(f"{self.name}-containerd")
         self._services.stop(f"{self.name}-mounts", signal.SIGKILL)
 
+    def move_pods(self, addresses: Mapping[str, str]) -> None:
+        """Kill pods with their sandboxes. The kubelet brings them back under the same names, at these addresses."""
+        for pod, address in addresses.items():
+            write(self.folder / "pinned" / pod, address)
+        for pod in addresses:
+            of_pod = f'labels."io.kubernetes.pod.name"=={pod}'
+            for container in run(*self._containerd, "containers", "ls", "-q", of_pod).split():
+                run(*self._containerd, "tasks", "kill", "--signal=KILL", container, quiet=True)  # it may have exited
+
     def plug(self, state: str) -> None:
         """Set the node's network link ``up`` or ``down``."""
         run("ip", "-n", f"{GROUP}-cp", "link", "set", self.name, state)
@@ -176,13 +186,17 @@ class Node:
             "isGateway": True,
             "hairpinMode": True,
             "ipam": {
-                "type": "host-local",
+                "type": "pinned-ipam",
                 "dataDir": f"{home}/addresses",
                 "ranges": [[addresses]],
                 "routes": [{"dst": "0.0.0.0/0"}],
             },
         }
         _write_json(home / "cni/pods.conflist", cniVersion="0.4.0", name="pods", plugins=[bridge])
+        (home / "cni-bin").mkdir(exist_ok=True)
+        for plugin in (HOME / "tools/lib/cni").iterdir():
+            (home / "cni-bin" / plugin.name).symlink_to(plugin)
+        shutil.copy(Path(__file__).with_name("pinned-ipam"), home / "cni-bin")
         spec = json.loads(run("ctr", "oci", "spec"))
         spec["process"].pop("rlimits", None)
         spec["mounts"] += [
@@ -208,7 +222,7 @@ disabled_plugins = {json.dumps([f"io.containerd.snapshotter.v1.{name}" for name 
   restrict_oom_score_adj = true
   disable_hugetlb_controller = true
   [{cri}.cni]
-    bin_dir = "{HOME}/tools/lib/cni"
+    bin_dir = "{home}/cni-bin"
     conf_dir = "{home}/cni"
   [{cri}.containerd]
     default_runtime_name = "runc"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import math
 import re
 import time
@@ -119,6 +120,57 @@ def _cut(scene: Scene) -> None:
     scene.cluster.nodes[node].plug("up")
 
 
+def _disturb_workers(routers: str) -> Act:
+    """Delete, evict and move the pods behind the routers with these labels. Each time, all must get requests again."""
+
+    def act(scene: Scene) -> None:
+        deployed = scene.deployed
+        # Two of them share a node, and so can have each other's addresses, while another one serves.
+        deployed.scale(SERVER, max(3, len(scene.cluster.nodes) + 1))
+        steps = {"deleted": _delete(SERVERS, "--force", "--grace-period=0"), "evicted": _evict, "swapped": _swap}
+        for name, step in steps.items():
+            step(scene)
+            deployed.wait()
+            until(f"requests at every pod, after some were {name}", _all_get_requests(deployed, routers))
+            print(f"{name}: every router sends requests to every pod", flush=True)
+
+    return act
+
+
+def _evict(scene: Scene) -> None:
+    pod = next(iter(scene.deployed.pods(SERVERS)))
+    eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
+    scene.deployed.kubectl("create", f"--raw=/api/v1/namespaces/default/pods/{pod}/eviction", "-f", "-", given=eviction)
+
+
+def _swap(scene: Scene) -> None:
+    """Two pods crash, and return under each other's addresses, as after a restart of their node."""
+    deployed = scene.deployed
+    pods = deployed.pods(SERVERS)
+    node = max(pods.values(), key=[*pods.values()].count)
+    first, second, *_ = (pod for pod in pods if pods[pod] == node)
+    swapped = {first: deployed.address(second), second: deployed.address(first)}
+    scene.cluster.nodes[node].move_pods(swapped)
+    until("the pods' new addresses", lambda: all(deployed.address(pod) == swapped[pod] for pod in swapped))
+    deployed.kubectl("wait", "--for=condition=Ready", f"--timeout={POD_EXIT_TIMEOUT_S}s", "pod", *swapped)
+
+
+def _all_get_requests(deployed: Deployed, routers: str) -> Callable[[], bool]:
+    """A condition: each router has had requests at each pod's address, and knows no other worker."""
+    wanted = {f"http://{deployed.address(pod)}:30000" for pod in deployed.pods(SERVERS)}
+    unused = {router: set(wanted) for router in deployed.pods(routers)}
+
+    def holds() -> bool:
+        are_current = True
+        for router, urls in unused.items():
+            workers = deployed.workers_of(router)
+            urls -= {worker["url"] for worker in workers if worker["is_healthy"] and worker["load"]}
+            are_current &= {worker["url"] for worker in workers} == wanted
+        return are_current and not any(unused.values())
+
+    return holds
+
+
 def _autoscale(scene: Scene) -> None:
     """Scale as KEDA would with docker/kubernetes/operators/scaled-object.yaml, at full load and at a fifth of it."""
     _follow_load(scene.deployed, 3)
@@ -167,9 +219,11 @@ ALL = {
     "router-delete": Scenario("a server behind the router is deleted", "router", _delete(SERVERS)),
     "router-scale": Scenario("servers behind the router are scaled", "router", _scale(SERVER, 1, 3, 2)),
     "router-servers": Scenario("servers behind the router are rolled out", "router", _restart(SERVER)),
+    "router-pods": Scenario("servers are deleted, evicted and swap addresses", "router", _disturb_workers(ROUTERS)),
     "routers": Scenario("routers are rolled out", "router", _restart(ROUTER)),
     "helm-image": Scenario("Helm upgrades the server's image", "tiny", _helm_upgrade("tiny", f"image.tag={NEXT}")),
     "helm-flag": Scenario("Helm adds a model flag", "tiny", _helm_upgrade("tiny", NEW_MODEL_ARGS)),
+    "relay-pods": Scenario("as router-pods, in relay mode", "relay", _disturb_workers(f"app={SERVICES['relay']}")),
     "helm-router": Scenario("Helm upgrades the routers' image", "relay", _helm_upgrade("relay", f"image.tag={NEXT}")),
 }
 
