@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from functools import cache, partial
 from typing import Any
 
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.server import descriptors
 
@@ -66,6 +67,12 @@ def _version_of(path: str) -> object:
     except OSError:
         return None
     return found.st_ino, found.st_size, found.st_ctime_ns
+
+
+def install(args: KevlarArgs, enable_ssl_refresh: bool) -> None:
+    """A server follows SGLang's flag. A router needs none, unless it has peers, which know it by its certificate."""
+    if enable_ssl_refresh or (args.only_routes and args.frontend_name is None):
+        renew_served()
 
 
 @cache

@@ -145,9 +145,7 @@ def serve(
     app = http_server.app
     connections.install()
     http_protocol.lengthen_idle_timeout()
-    # Peers know a frontend by its certificate, unless that flag says that it may change.
-    if server_args.enable_ssl_refresh or (args.only_routes and args.frontend_name is None):
-        certificates.renew_served()
+    certificates.install(args, server_args.enable_ssl_refresh)
     middleware.add_outermost(app, ClientConnections, args.stream_keep_alive)
     if contract.holds_or_warn("stream-fast-path"):
         from sglang_kevlar.server import fast_path_hooks

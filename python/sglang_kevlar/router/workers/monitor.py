@@ -104,6 +104,7 @@ class WorkerMonitor:
         self._own_trouble = ""
         #: Monotonic time of the last poll that was not refused, or at which new tokens had arrived.
         self._usable_at = clock.monotonic()
+        self._usable_tokens = 0
 
     async def is_alive(self, lifecycle: GroupLifecycle) -> bool:
         """Whether the worker is alive after a connection to it broke. Waits until it responds or its epoch ends."""
@@ -132,8 +133,7 @@ class WorkerMonitor:
             try:
                 silent = await self._why_silent()
             except _OwnTroubleError as trouble:
-                seen, tokens = tokens, channel.tokens if channel else 0
-                if (loss := self._judge_own_trouble(trouble, has_output=tokens != seen)) is not None:
+                if (loss := self._judge_own_trouble(trouble)) is not None:
                     return loss
                 polled_at = clock.monotonic()
                 continue
@@ -158,20 +158,31 @@ class WorkerMonitor:
                 del channel.on_next_answer[:waiting]
                 if (loss := self._judge_scheduler(channel, poll, now)) is not None:
                     return loss
-            nameless = f"the host name of {self.http.url} no longer exists" if self.http.host.is_gone else ""
-            if nameless and (channel is None or channel.running <= len(channel.waiting_for_capacity)):
-                return Loss("network", nameless, now)  # not earlier: a terminating pod finishes its requests
-            self._on_suspicion(nameless or silent or self.silence.suspicion or self.unready)
+            if self._has_lost_name():
+                return Loss("network", self._why_nameless(), now)
+            self._on_suspicion(self._suspicion(silent))
 
-    def _judge_own_trouble(self, trouble: _OwnTroubleError, has_output: bool) -> Loss | None:
+    def _suspicion(self, silent: str) -> str:
+        return self._why_nameless() or silent or self.silence.suspicion or self.unready
+
+    def _why_nameless(self) -> str:
+        return f"the host name of {self.http.url} no longer exists" if self.http.host.is_gone else ""
+
+    def _has_lost_name(self) -> bool:
+        """A terminating pod loses its name at once, and still finishes its requests. So those are waited for."""
+        is_idle = self.channel is None or self.channel.running <= len(self.channel.waiting_for_capacity)
+        return self.http.host.is_gone and is_idle
+
+    def _judge_own_trouble(self, trouble: _OwnTroubleError) -> Loss | None:
         """The worker keeps its requests. If it refuses the router, new requests prefer other workers, and it is given
         up after --hold-timeout without output: no poll could show that it hangs."""
         cause, now = str(trouble), clock.monotonic()
         if cause != self._own_trouble:
             logger.warning("Cannot poll %s, which keeps its requests: %s", self.http.url, cause)
             self._own_trouble = cause
-        if has_output or not trouble.is_refusal:
-            self._usable_at = now
+        tokens = 0 if self.channel is None else self.channel.tokens
+        if tokens != self._usable_tokens or not trouble.is_refusal:
+            self._usable_at, self._usable_tokens = now, tokens
         if trouble.is_refusal:
             self._on_suspicion(cause)
         return Loss("unfit", cause, self._usable_at) if now - self._usable_at > self._args.hold_timeout else None
