@@ -1,4 +1,4 @@
-"""The checks of `test/e2e/test_weight_cache.py` on GPUs: ranks map the weights of SGLang's weight cache daemon."""
+"""The checks of `test/e2e/test_weight_cache.py` and `test_weight_daemons.py` on GPUs."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from kevlar_testing.e2e import weight_cache
+from kevlar_testing.e2e import weight_cache, weight_daemons
 from kevlar_testing.e2e.losing_ranks import MANY, World
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.gpu.on_devices import KERNELS, POOL
+from kevlar_testing.release_lines import only_on
 
 MODEL = "llama-f32"
 
@@ -65,3 +66,26 @@ def test_weights_of_a_daemon_are_not_changed(mapped: World) -> None:
 @pytest.mark.timeout(1800)
 def test_serving_survives_a_daemon_crash_and_restart(mapped: World, daemon: weight_cache.Daemon) -> None:
     weight_cache.check_daemon_crash(mapped, daemon)
+
+
+@only_on("v1_0", "a launch starts daemons from SGLang 1.0 on")
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("ranks", "transport"),
+    [
+        pytest.param(1, "torch_ipc", marks=pytest.mark.gpu(1), id="one"),
+        pytest.param(1, "vmm_fd", marks=pytest.mark.gpu(1), id="vmm"),
+        pytest.param(2, "torch_ipc", marks=pytest.mark.gpu(2), id="two"),
+    ],
+)
+def test_daemons_of_the_launch_outlive_ranks_and_end_with_it(
+    models: Path, tmp_path: Path, ranks: int, transport: str
+) -> None:
+    flags = [*KERNELS, *POOL, *weight_daemons.FLAGS, "--tp-size", str(ranks), "--weight-cache-transport", transport]
+    model = weight_daemons.own_copy(models / MODEL, tmp_path)
+    before = weight_daemons.shared_memory()
+    with Server(model, tmp_path / "log", *flags, groups=1) as server:
+        world = World(server)
+        weight_daemons.check_rank_kill(world, model, rank=ranks - 1)
+        weight_daemons.check_daemon_kill(world, ranks_survive=transport == "vmm_fd")
+        weight_daemons.check_nothing_is_left(server, before)

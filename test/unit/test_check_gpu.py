@@ -115,4 +115,4 @@ def test_every_test_belongs_to_one_part() -> None:
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) in ("DRAFTS", "MODELS")
         for kind in ast.literal_eval(node.value)
     }
-    assert {part.parameter for part in module.PARTS.values() if part.parameter} == parameters
+    assert {part.parameter for part in module.PARTS.values() if part.file == module._MODEL_TYPES} == parameters

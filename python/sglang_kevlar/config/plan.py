@@ -123,6 +123,10 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     makes_next: bool = False
     #: Why the flags rule out a reset (`config.reset_support`). Empty if they allow one.
     why_no_reset: str = "the launch was not prepared for it"
+    #: Whether supervisors start weight cache daemons (`weights.daemons`), and frontends refuse weight updates.
+    has_weight_daemons: bool = False
+    #: How the operator can make restarts load their weights faster. Empty if no flag applies.
+    slow_load_advice: str = ""
     #: Whether the ranks run on GPUs rather than CPUs.
     on_device: bool = False
     #: Whether those GPUs use the host's memory, from which the stores take theirs too.
@@ -375,6 +379,13 @@ class Paths:
     def mapped(self, group: int, rank: int) -> str:
         """This file exists once the rank has used the weights of a weight cache daemon."""
         return f"{self.run_dir}/g{group}.rank{rank}.mapped"
+
+    def daemon_record(self, group: int) -> str:
+        """See `weights.daemons.record`."""
+        return f"{self.run_dir}/g{group}.daemons"
+
+    def daemon_socket(self, group: int, rank: int) -> str:
+        return f"{self.run_dir}/g{group}.daemon{rank}"
 
     def daemon_weights_id(self, pid: int, start_ticks: int) -> str:
         """The id of the weights that this weight cache daemon holds."""

@@ -432,15 +432,15 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "weight_cache_mode",
-        "`client`: each rank and each spare rank maps the weights from its GPU's daemon. If the daemon crashes, those "
-        "ranks exit immediately and their group fails. Weights cannot be updated at run time. `daemon` behaves like "
-        "`off`, because daemons that SGLang's launcher starts would exit together with that launcher.",
+        "Each rank and each spare rank maps the weights from its GPU's daemon. With `daemon` the launch starts the "
+        "daemons, and they outlive the ranks; with `client` you start them. If a daemon crashes, its group restarts. "
+        "Weights cannot be updated at run time.",
         ran="test/e2e/test_weight_cache.py",
     ),
     Served("weight_cache_transport", "With `vmm_fd`, the weights and the group survive a crash of the daemon."),
     Served(
         "weight_cache_socket",
-        "Works only for a server with one rank on one GPU. Without this flag, each rank finds the daemon of its GPU.",
+        "For `client`, and only with one rank on one GPU. Without this flag, each rank finds the daemon of its GPU.",
         ran="test/e2e/test_weight_cache.py",
     ),
     Served(

@@ -7,6 +7,9 @@ from dataclasses import asdict, dataclass, replace
 
 from sglang_kevlar.core.group_messages import WEIGHTS_FROM
 
+#: The summary of an outage that has spent this long on weights says how to avoid that.
+SLOW_LOAD_S = 30.0
+
 
 @dataclass(frozen=True)
 class Outage:
@@ -24,9 +27,11 @@ class Outage:
     changes_s: float
     #: where its ranks had their weights from: "files", "memory", "weight cache", "group N", or several of these
     weights_from: str = ""
+    #: for the log: how to make the next outage shorter
+    advice: str = ""
 
     def rounded(self) -> dict[str, float | str]:
-        said = asdict(self).items()
+        said = [(name, value) for name, value in asdict(self).items() if name != "advice"]
         return {name: value if isinstance(value, str) else round(value, 3) for name, value in said}
 
     def __str__(self) -> str:
@@ -38,7 +43,7 @@ class Outage:
             "for changes made at run time": self.changes_s,
         }
         said = ", ".join(f"{took:.1f} s {what}" for what, took in parts.items() if took >= 0.05)
-        return f"{self.seconds:.1f} s" + (f" ({said})" if said else "")
+        return f"{self.seconds:.1f} s" + (f" ({said})" if said else "") + (self.advice and f". {self.advice}")
 
 
 def _seconds(values: object) -> float:
@@ -54,6 +59,8 @@ class Outages:
         self._until_ready: dict[int, Outage] = {}
         #: the last one of each group that had one
         self.last: dict[int, Outage] = {}
+        #: `LaunchPlan.slow_load_advice`
+        self.slow_load_advice = ""
 
     def lost(self, group: int, now: float) -> None:
         """A group that served is lost, or one that starts."""
@@ -74,7 +81,8 @@ class Outages:
         weights = min(_seconds(startup.get("load_weight")), took)
         graphs = min(_seconds(startup.get("cuda_graph")), took - weights)
         started, weights_from = took - weights - graphs, str(init_info.get(WEIGHTS_FROM, ""))
-        self._until_ready[group] = Outage(seconds, seconds - took, started, weights, graphs, 0.0, weights_from)
+        advice = self.slow_load_advice if weights >= SLOW_LOAD_S else ""
+        self._until_ready[group] = Outage(seconds, seconds - took, started, weights, graphs, 0.0, weights_from, advice)
 
     def serves(self, group: int, now: float) -> Outage | None:
         """A group serves. Returns its outage, or None if it had none."""

@@ -45,6 +45,8 @@ class GroupHealthReporter(SupervisorPlugin):
         self._write(is_ready=False)
 
     def on_ready(self, start_s: float) -> None:
+        if self.context.plan.has_weight_daemons:  # the next start may have to load the weights, unlike this one
+            start_s = max(start_s, self._health.start_s)
         self._write(is_ready=True, was_ready=True, since=clock.monotonic(), start_s=start_s)
 
     def on_epoch_end(self, end: EpochEnd) -> None:

@@ -22,7 +22,7 @@ def main() -> None:
     parser = rank.argument_parser()
     features.add_arguments(parser)
     args = parser.parse_args()
-    rank.main(args, lambda this_rank: features.serve(this_rank, args.in_place))
+    rank.main(args, lambda this_rank: features.serve(this_rank, args.in_place, args.daemon_rendezvous))
 
 
 if __name__ == "__main__":

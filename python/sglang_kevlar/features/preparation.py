@@ -49,6 +49,10 @@ _WARM_STANDBY_NEEDS = ("kv", "weights")
 
 def plugins() -> list[PreparationPlugin]:
     found: list[PreparationPlugin] = [AbsentFeatures([package for package in _FLAGS if not is_installed(package)])]
+    if is_installed("weights"):  # before kv, whose stores leave host memory for the daemons
+        from sglang_kevlar.weights.daemons.preparation import DaemonPreparation
+
+        found.append(DaemonPreparation())
     if is_installed("kv"):
         from sglang_kevlar.kv.preparation import KVPreparation
 

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.features import is_installed
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor.controller import EpochController, RecoveryMethod
 from sglang_kevlar.runtime.supervisor.main import run_on_one_host
@@ -21,6 +22,11 @@ def plugins(plan: LaunchPlan) -> list[type[SupervisorPlugin]]:
         from sglang_kevlar.weights.supervisor_plugin import DeviceWeightsGuard
 
         found += [DevicePoolGuard, DeviceWeightsGuard]
+    # A node without daemons has to tell the first one so, if that has some.
+    if (plan.has_weight_daemons or plan.node is not None) and is_installed("weights"):
+        from sglang_kevlar.weights.daemons.supervisor_plugin import DaemonSupervisor
+
+        found.append(DaemonSupervisor)
     if plan.devices is not None and plan.kevlar.device_failover == "on":
         from sglang_kevlar.devices.supervisor_plugin import GroupHealthReporter
 

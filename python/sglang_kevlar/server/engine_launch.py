@@ -70,7 +70,7 @@ def _init_info_of(frame: bytes) -> Mapping[str, Any] | None:
 
 
 class GroupsEngine(frontend_api.Engine):
-    """An Engine that starts no processes. The supervisors of the groups start schedulers and detokenizers."""
+    """An Engine that starts no processes. Supervisors start schedulers, detokenizers and daemons."""
 
     plan: ClassVar[LaunchPlan]
     paths: ClassVar[Paths]
@@ -125,6 +125,10 @@ class GroupsEngine(frontend_api.Engine):
     ) -> tuple[list[Any], list[str]]:
         # SGLang's watchdog stops the server when a process in this list exits. With an empty list it watches nothing.
         return [], []
+
+    @classmethod
+    def _launch_weight_cache_daemons(cls, server_args: ServerArgs) -> list[Any]:
+        return []
 
     def serialize_tensors_per_rank(self, tensors: Any, load_format: str | None) -> list[bytes]:
         """Send CPU tensors by value.

@@ -47,6 +47,7 @@ class SglangFailover(Failover[SglangRequest]):
         super().__init__(plan.kevlar, journal, groups, clients, events, metrics, AbortReq, plan.attn_dp_size)
         self.clients = clients
         self.plan = plan
+        self.outages.slow_load_advice = plan.slow_load_advice
         self.events = events
         self.metrics = metrics
         #: set when SGLang has read the model's configuration

@@ -56,6 +56,7 @@ OPTIONAL = {
     "adapter-copies": "A restarted worker group needs the original files of all LoRA adapters, and does not check them",
     "hub-pins": "A model's name on the Hub is resolved again at each restart, which may load a newer commit",
     "update-preload": "After an update from disk, a restart first loads the launch's weights, and needs their files",
+    "weight-daemons": "--weight-cache-mode daemon starts no daemons, so a restart loads the weights again",
     "file-pins": "A restarted process reads the tokenizer, template and configuration from the model's folder again",
     "weights-guard": "KV outlives a restart even if the weights cannot be identified, and so may have changed",
     "streams-first": "Resumed streams may wait behind new requests, and requests behind health probes and audits",

@@ -62,12 +62,12 @@ def refuse_writing(request: Any) -> None:
 
     SGLang's scheduler would crash on such a request, write to the daemon's memory, or keep using KV of the old weights.
     """
-    if get_model().weight_cache_mode != "off" and _writes(request):
+    if (mode := get_model().weight_cache_mode) != "off" and _writes(request):
         raise HTTPException(
             400,
             f"{type(request).__name__.removesuffix('ReqInput')}: the weights are those of weight cache daemons "
-            "(--weight-cache-mode client), which are shared by all groups and other clients; start the daemons "
-            "and the groups with other weights instead",
+            f"(--weight-cache-mode {mode}), which SGLang cannot change; start a server with the other weights, or "
+            "one without that flag",
         )
     cache = next((flag for flag in _EXTERNAL_CACHES if getattr(get_memory(), flag)), None)
     if cache is not None and changes_weights(request):

@@ -6,11 +6,11 @@ from typing import Any
 
 from sglang.srt.configs.load_config import LoadFormat
 from sglang.srt.configs.model_config import ModelConfig
-from sglang.srt.weight_cache.protocol import is_ipc_quant_supported
 
 from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.runtime.launcher.plugins import ResolvedLaunch
 from sglang_kevlar.upstream.adapter import flags_api
+from sglang_kevlar.weights.daemons import support
 
 #: those of SGLang's default loader
 _PLAIN_FORMATS = ("auto", "safetensors", "fastsafetensors", "instanttensor", "pt", "npcache", "mistral")
@@ -19,10 +19,10 @@ _PLAIN_FORMATS = ("auto", "safetensors", "fastsafetensors", "instanttensor", "pt
 def restart_outlook(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
     """Predicts what `weights.rank.loader.StartWeights` does."""
     view, model = launch.view, ModelConfig.from_server_args(launch.server_args)
-    if view.weight_cache_mode == "client":
-        return "A restart maps the weights from SGLang's weight cache daemons"
+    if view.weight_cache_mode == "client" or plan.has_weight_daemons:
+        return "A restart maps the weights from SGLang's weight cache daemons. Weight updates are refused"
     is_plain = view.load_format in _PLAIN_FORMATS and view.startup_weight_load_mode != "overlap"
-    is_copyable = is_plain and not view.enable_eplb and _has_plain_quantization(model)
+    is_copyable = is_plain and not view.enable_eplb and support.has_plain_quantization(model)
     if is_copyable and plan.shares_weights:
         return "A restart maps the weights from shared memory"
     if is_copyable and plan.keeps_on_device and not plan.reforms and not flags_api.has_fp4_experts(model):
@@ -36,26 +36,17 @@ def restart_outlook(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
     source = "loads the weights again"
     if is_copyable and has_peer:
         source = "copies the weights from a peer if one has them and the files are slow, and else loads them again"
-    return f"{restart} {source}. {_faster_load(view, model)}"
+    return f"{restart} {source}. {_faster_load(view, model, launch.asks_for_weight_daemons)}"
 
 
-def _faster_load(view: Any, model: ModelConfig) -> str:
-    obstacles = {
-        "a CPU": view.device == "cpu",
-        "speculative decoding": view.speculative_algorithm is not None,
-        "--enable-eplb": view.enable_eplb,
-        "--elastic-ep-backend": view.elastic_ep_backend not in (None, "none"),
-        "FP4 experts": flags_api.has_fp4_experts(model),
-        f"the quantization {model.quantization}": not _has_plain_quantization(model),
-    }
-    if (obstacle := next((name for name, holds in obstacles.items() if holds), None)) is None:
-        return "SGLang's weight cache daemons (--weight-cache-mode client) avoid the reload"
-    no_daemon = f"SGLang's weight cache daemons do not support {obstacle}"
-    if "presharded" not in {each.value for each in LoadFormat}:
-        return no_daemon
-    return f"--load-format presharded loads faster, and needs a second copy on disk; {no_daemon}"
-
-
-def _has_plain_quantization(model: ModelConfig) -> bool:
-    """Whether all state of the model's quantization is in its weight tensors."""
-    return bool(is_ipc_quant_supported(model.quantization or "", getattr(model.hf_config, "quantization_config", None)))
+def _faster_load(view: Any, model: ModelConfig, is_asked_for: bool) -> str:
+    """``is_asked_for``: whether the flags have ``--weight-cache-mode daemon``."""
+    if obstacle := support.unsupported(view, model):
+        no_daemon = f"SGLang's weight cache daemons do not support {obstacle}"
+        if "presharded" not in {each.value for each in LoadFormat}:
+            return no_daemon
+        return f"--load-format presharded loads faster, and needs a second copy on disk; {no_daemon}"
+    if reason := support.why_not_startable():
+        by_hand = "SGLang's weight cache daemons avoid the reload if you start them (--weight-cache-mode client)"
+        return f"{by_hand}; --weight-cache-mode daemon has no effect: {reason}" if is_asked_for else by_hand
+    return support.ADVICE

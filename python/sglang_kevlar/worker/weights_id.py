@@ -52,6 +52,8 @@ class LoadedWeightsId:
         self._update_files: WeightFiles | None = None
         #: the id of the launch's weights, if the model was built with an update's instead
         self._skipped_id = ""
+        #: whether SGLang's loader maps weights that another process has loaded, checked and identified
+        self._is_mapping = False
 
     def install(self, files: WeightFiles, records: LoadRecords, group: int, is_first_on_host: bool) -> None:
         """Identify each model that SGLang loads. Call this before any feature wraps SGLang's loader.
@@ -65,6 +67,8 @@ class LoadedWeightsId:
         def load_and_identify(**options: Any) -> Any:
             if options["load_config"].load_format == "dummy":
                 return load(**options)  # features build an empty model this way, and fill it
+            if self._is_mapping:
+                return load(**options)
             if options["is_draft_worker"]:  # it changes no output, so it has no id
                 draft = WeightFiles(options["model_config"].model_path)
                 is_of_update = self._skipped_id and draft.model_path == files.model_path
@@ -73,14 +77,31 @@ class LoadedWeightsId:
             if self._update_files is not None:
                 with self._identifying(self._update_files), checked_model_files(self._update_files):
                     return load(**options)
-            try:
-                with self._identifying(files), checked_model_files(files):
-                    return load(**options)
-            except Exception as error:
-                self._raise_if_gone(files, error)
-                raise
+            with self.loading_launch():
+                return load(**options)
 
         model_runner.load_model_with_memory_saver = load_and_identify
+
+    @contextmanager
+    def loading_launch(self) -> Iterator[None]:
+        """The block loads the files of the command line."""
+        assert self.files is not None
+        try:
+            with self._identifying(self.files), checked_model_files(self.files):
+                yield
+        except Exception as error:
+            self._raise_if_gone(self.files, error)
+            raise
+
+    @contextmanager
+    def mapping(self, weights_id: str) -> Iterator[None]:
+        """Within the block, SGLang's loader maps weights with this id. No weight file is read."""
+        self._is_mapping = True
+        try:
+            yield
+        finally:
+            self._is_mapping = False
+        self.value = weights_id
 
     @contextmanager
     def _identifying(self, files: WeightFiles) -> Iterator[None]:

@@ -24,6 +24,7 @@ import torch
 from kevlar_testing import limited_hosts, stand_ins, warm
 from kevlar_testing.e2e import (
     batch_faults,
+    daemon_on_cpu,
     garbage,
     hybrid_drafts,
     imposed_limits,
@@ -461,6 +462,7 @@ def no_memory_for_copies() -> None:
 
 
 with_batch_faults = batch_faults.install
+with_weight_daemons = daemon_on_cpu.install
 conda_in_gvisor = limited_hosts.conda_in_gvisor
 no_memfds = limited_hosts.no_memfds
 

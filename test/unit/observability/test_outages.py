@@ -24,6 +24,7 @@ def test_outage_phases_add_up_to_the_time_since_the_loss() -> None:
     outage = outages.serves(0, 117)
     assert outage is outages.last[0] and outage is not None
     assert asdict(outage) == {
+        "advice": "",
         "seconds": 17, "waited_s": 5, "started_s": 2.5, "weights_s": 6, "graphs_s": 1.5, "changes_s": 2,
         "weights_from": "group 1",
     }  # fmt: skip
@@ -39,5 +40,5 @@ def test_startup_work_before_the_crash_is_not_part_of_the_outage(said: dict[str,
     outages.ready(1, 101, 30, said)  # a spare took over
     outage = outages.serves(1, 101.5)
     assert outage is not None and outage.waited_s == 0
-    assert sum(parts := list(asdict(outage).values())[1:-1]) == outage.seconds == 1.5
+    assert sum(parts := list(asdict(outage).values())[1:-2]) == outage.seconds == 1.5
     assert all(seconds >= 0 for seconds in parts)

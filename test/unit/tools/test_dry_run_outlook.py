@@ -61,15 +61,18 @@ def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):
     assert outlooks[-1][0].endswith("A host with 8 GPUs has capacity for 4 of these groups")
 
 
+RECOMMENDED = "That flag rules out weight updates"
+
+
 @pytest.mark.parametrize(
     ("flags", "model", "advice"),
     [
-        ({}, {}, "(--weight-cache-mode client) avoid the reload"),
-        ({}, {"quantization": "fp8", "config": {"weight_block_size": [128, 128]}}, "client) avoid the reload"),
+        ({}, {}, RECOMMENDED),
+        ({}, {"quantization": "fp8", "config": {"weight_block_size": [128, 128]}}, RECOMMENDED),
         ({}, {"quantization": "modelopt_fp4"}, "do not support the quantization modelopt_fp4"),
         ({}, {"is_fp4_experts": True}, "do not support FP4 experts"),
         ({"speculative_algorithm": "EAGLE"}, {}, "do not support speculative decoding"),
-        ({"weight_cache_mode": "client"}, {}, "maps the weights from SGLang's weight cache daemons"),
+        ({"weight_cache_mode": "client"}, {}, "SGLang's weight cache daemons. Weight updates are refused"),
     ],
 )
 def test_a_dry_run_names_the_faster_load_that_fits_a_gpus_command(monkeypatch, flags, model, advice):
@@ -96,16 +99,18 @@ def test_a_dry_run_says_where_a_restart_on_a_gpu_gets_its_weights(monkeypatch, o
 
 
 def restart_on_a_gpu(monkeypatch, flags, model, **ours) -> str:
+    from sglang.srt.server_args import ServerArgs
+
     from kevlar_testing.fakes.frontend_fakes import plan
     from sglang_kevlar.weights import dry_run as weights
 
     config = SimpleNamespace(quantization_config=model.get("config"))
     model = SimpleNamespace(**{"quantization": None, "is_fp4_experts": False, "hf_config": config} | model)
     monkeypatch.setattr(weights.ModelConfig, "from_server_args", lambda _: model)
-    view = dict.fromkeys(("weight_cache_mode", "speculative_algorithm", "enable_eplb", "elastic_ep_backend"))
-    view |= {"device": "cuda", "load_format": "auto", "startup_weight_load_mode": "serial"}
+    view = ServerArgs(model_path="org/model", device="cuda", **flags)
     on_gpu = msgspec.structs.replace(plan(KevlarArgs(**{"worker_groups": 1} | ours)), on_device=True)
-    return weights.restart_outlook(on_gpu, SimpleNamespace(view=SimpleNamespace(**view | flags), server_args=None))
+    launch = SimpleNamespace(view=view, server_args=None, asks_for_weight_daemons=False)
+    return weights.restart_outlook(on_gpu, launch)
 
 
 def test_a_dry_run_of_a_frontend_does_not_wait_for_workers(monkeypatch):

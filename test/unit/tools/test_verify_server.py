@@ -74,7 +74,9 @@ def test_both_systems_get_the_replicas_that_a_server_would_start(argv, gpus, rep
 @pytest.mark.parametrize(
     ("argv", "on_gpus", "last_flags"),
     [
-        ("", True, ["--keep-kv", "--next-epoch", "--spare-ranks"]),
+        ("", True, ["--weight-cache-mode", "--keep-kv", "--next-epoch", "--spare-ranks"]),
+        ("--weight-cache-mode daemon", True, ["--keep-kv", "--next-epoch", "--spare-ranks"]),
+        ("--speculative-algorithm EAGLE", True, ["--keep-kv", "--next-epoch", "--spare-ranks"]),
         ("--keep-kv on", True, ["--next-epoch", "--spare-ranks"]),
         ("", False, []),
         ("--next-epoch off", False, ["--next-epoch"]),
@@ -112,7 +114,7 @@ def test_a_stopped_server_gets_time_to_free_its_gpus(monkeypatch):
 
 @pytest.mark.parametrize(
     ("free_for", "status", "message"),
-    [(0, 2, "Cannot verify: GPU 5"), (2, 2, "Cannot verify: GPU 5"), (3, 0, "are skipped: GPU 5"), (6, 0, "14 starts")],
+    [(0, 2, "Cannot verify: GPU 5"), (2, 2, "Cannot verify: GPU 5"), (3, 0, "are skipped: GPU 5"), (7, 0, "16 starts")],
 )
 def test_no_server_starts_on_a_gpu_that_is_in_use(monkeypatch, tmp_path, capsys, free_for, status, message):
     started = []
@@ -122,7 +124,7 @@ def test_no_server_starts_on_a_gpu_that_is_in_use(monkeypatch, tmp_path, capsys,
         self._load.requests_per_s = 1.0
         self._report.baseline, self._report.kevlar = healthy_run("SGLang"), healthy_run("ours")
 
-    steps = ["fill_caches", "run_baseline", "run_kevlar", *["run_recovery"] * 3]
+    steps = ["fill_caches", "run_baseline", "run_kevlar", *["run_recovery"] * 4]
     for name in steps:
         monkeypatch.setattr(experiment.Experiment, name, functools.partialmethod(run, name))
     monkeypatch.setattr(hardware, "visible_gpus", lambda: 8)
@@ -138,7 +140,7 @@ def test_no_server_starts_on_a_gpu_that_is_in_use(monkeypatch, tmp_path, capsys,
 
 def test_the_estimate_is_minutes_for_a_small_model_and_hours_for_a_large_one():
     schedule = duration.Schedule(80, flags.faster_recoveries({}, on_gpus=True))
-    assert [duration.in_words(schedule.remaining_s(start_s)) for start_s in (0, 900)] == ["10 min", "3.4 h"]
+    assert [duration.in_words(schedule.remaining_s(start_s)) for start_s in (0, 900)] == ["11 min", "3.9 h"]
 
 
 def test_the_report_keeps_no_free_text_of_the_flags():

@@ -131,7 +131,7 @@ class Head(NodeSupervisor):
         assert self._plan.node is not None
         host, port = split_address(self._plan.node.head)[0], meeting_port(self._plan, self._group)
         self._lost = None
-        meeting = MeetingMessage(host=host, port=port)
+        meeting = MeetingMessage(host=host, port=port, notes=self._choose_start(port))
         self._act(self._nodes.begin(meeting))
         return meeting
 

@@ -100,7 +100,7 @@ class NodeSupervisor(Supervisor):
 
     def _rendezvous(self) -> Rendezvous:
         meeting = self._meeting()
-        return Rendezvous(meeting.port, meeting.host)
+        return Rendezvous(meeting.port, meeting.host, meeting.notes)
 
     def _disconnect(self) -> None:
         self._end_local_watch()

@@ -10,12 +10,16 @@ from msgspec import Meta
 from sglang_kevlar.config.configuration import Short
 
 
-class MeetingMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="start"):
+class MeetingMessage(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True, tag="start"
+):
     """Start the ranks of this node. All nodes' ranks rendezvous at this address, which is new for each epoch."""
 
     #: None for a group that is on this host alone
     host: Short | None = None
     port: Annotated[int, Meta(ge=1, le=65535)]
+    #: See `SupervisorPlugin.choose_start`. Left out if empty, because older nodes refuse an order that has it.
+    notes: Annotated[dict[Short, Annotated[int, Meta(ge=1, le=65535)]], Meta(max_length=16)] = {}
 
 
 class HeldUpElsewhereMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="held_up"):

@@ -61,6 +61,8 @@ class ResolvedLaunch:
     why_no_more_groups: str
     #: why resumed requests are always recomputed; empty if their KV may be reused
     why_no_kv_reuse: str
+    #: whether the flags have ``--weight-cache-mode daemon``, which is ``off`` in ``server_args`` and ``view``
+    asks_for_weight_daemons: bool = False
 
 
 class PreparationPlugin:

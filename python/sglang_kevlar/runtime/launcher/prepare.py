@@ -133,7 +133,7 @@ def prepare(
     server_args = _parse(argv)
     why_no_gpu = _why_no_gpu(kevlar, server_args.device, left_open, joins=join is not None)
     _check_supported(server_args, node)
-    _turn_off_weight_daemons(server_args)
+    asks_for_weight_daemons = _take_over_weight_daemons(server_args)
     frontends, why_fewer = _take_over_tokenizer_workers(server_args, kevlar, http)
     replicas = flags_api.replicas(server_args)
     if replicas != 1:
@@ -178,6 +178,7 @@ def prepare(
         can_copy_kv=not why_no_kv_reuse and node is None,
         why_no_more_groups=why_no_more_groups,
         why_no_kv_reuse=why_no_kv_reuse,
+        asks_for_weight_daemons=asks_for_weight_daemons,
     )
     for plugin in plugins:
         plan = plugin.extend_plan(plan, launch)
@@ -189,6 +190,8 @@ def prepare(
     is_default = not kevlar.worker_groups and kevlar.hold_timeout == SINGLE_GROUP_HOLD_TIMEOUT_S
     plan = msgspec.structs.replace(plan, measures_hold_timeout=is_default or "hold_timeout" in left_open)
     plan = _with_process_environments(plan, kevlar, server_args)
+    if plan.has_weight_daemons:
+        _declare_weight_daemons(server_args)
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
     write_atomically(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
 
@@ -210,7 +213,7 @@ def prepare(
 def resolve_again(kevlar: KevlarArgs, argv: list[str], node: NodeArgs | None) -> ServerArgs:
     """Resolve other flags for one group of a launch, as `prepare` would. Raises LaunchRefusedError."""
     server_args = _parse(argv)
-    _turn_off_weight_daemons(server_args)
+    _take_over_weight_daemons(server_args)
     _take_over_tokenizer_workers(server_args, kevlar, http=False)
     _set_up_prometheus_port(kevlar, server_args)
     _resolve_and_check(server_args, node)
@@ -232,9 +235,19 @@ def _complete_flags(kevlar: KevlarArgs, request: LaunchRequest, plugins: Sequenc
     return kevlar
 
 
-def _turn_off_weight_daemons(server_args: ServerArgs) -> None:
-    if server_args.weight_cache_mode == "daemon":
-        server_args.weight_cache_mode = "off"  # such daemons would exit with this launch, and speed up nothing
+def _take_over_weight_daemons(server_args: ServerArgs) -> bool:
+    """Whether the flags ask for daemons. SGLang resolves them as if not, since every group must work without too."""
+    if server_args.weight_cache_mode != "daemon":
+        return False
+    server_args.weight_cache_mode = "off"
+    return True
+
+
+def _declare_weight_daemons(server_args: ServerArgs) -> None:
+    """Only now, so that the configuration that other hosts compare is the same with and without daemons."""
+    from sglang.srt.arg_groups.overrides import declare_resolution
+
+    declare_resolution(server_args, "sglang_kevlar", weight_cache_mode="daemon")
 
 
 def _take_over_tokenizer_workers(server_args: ServerArgs, kevlar: KevlarArgs, http: bool) -> tuple[int, str]:

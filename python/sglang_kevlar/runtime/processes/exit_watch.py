@@ -6,6 +6,7 @@ import signal
 from collections.abc import Mapping
 
 from sglang_cpu import cgroups
+from sglang_kevlar.config.plan import EXIT_WEIGHTS_GONE
 from sglang_kevlar.core.evidence import FailureFacts, Site
 from sglang_kevlar.runtime.processes.process import exit_status, is_ending
 
@@ -30,7 +31,8 @@ class ExitWatch:
         is_killed = signal.SIGKILL in signals and not self._may_be_oom_kill()
         has_lost_supervisor = "supervisor" in statuses  # which kills the members
         site: Site = "detokenizer" if [*statuses] == ["detokenizer"] else "rank"
-        is_from_outside = is_signalled or is_killed or has_lost_supervisor
+        has_lost_daemon = EXIT_WEIGHTS_GONE in statuses.values()  # a daemon sees no request
+        is_from_outside = is_signalled or is_killed or has_lost_supervisor or has_lost_daemon
         # A signal comes first, because the other ranks exit when they lose that process.
         return FailureFacts(site, is_from_outside, exit_status=min(statuses.values(), default=None))
 

@@ -144,15 +144,17 @@ def remove_shared_memory(launch_id: str, infix: str = "") -> None:
 
 
 def end_recorded(paths: Paths, prefix: str = "") -> bool:
-    """Kill recorded processes, and remove the shared memory that SGLang names after their pids.
+    """Kill recorded processes, and remove the shared memory that SGLang and PyTorch name after their pids.
 
-    That is 25 MB per tensor-parallel group. Python's resource tracker removes it, unless the tracker was killed too.
+    SGLang's is 25 MB per tensor-parallel group. Python's resource tracker removes it, unless the tracker was killed
+    too. PyTorch's counts the references to tensors that the process has shared, as a weight cache daemon does.
     """
     gone = kill_recorded(paths.processes, prefix)
     for process in recorded(paths.processes, prefix):
         if identify(process.pid) is None:
-            for file in glob.glob(f"/dev/shm/sgl_shm_*_{process.pid}_*"):
-                _unlink(file)
+            for pattern in (f"sgl_shm_*_{process.pid}_*", f"torch_{process.pid}_*"):
+                for file in glob.glob(f"/dev/shm/{pattern}"):
+                    _unlink(file)
     return gone
 
 

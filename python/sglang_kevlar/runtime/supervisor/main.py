@@ -28,7 +28,7 @@ import msgspec
 import zmq
 from msgspec.structs import replace
 
-from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_NEW_PLAN, EXIT_WEIGHTS_GONE, LaunchPlan, Paths, group_plan
+from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_NEW_PLAN, LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import encode_diagnosis, with_last_words
 from sglang_kevlar.core.evidence import FailureFacts, Site
@@ -55,9 +55,10 @@ from sglang_kevlar.runtime.processes.shutdown import SIGNAL_GRACE_S, Stage
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor import group_files
 from sglang_kevlar.runtime.supervisor.commands import Commands, engine_commands, meeting_port
+from sglang_kevlar.runtime.supervisor.companions import Companions
 from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd, RecoveryMethod
 from sglang_kevlar.runtime.supervisor.forkserver_client import ForkServerClient
-from sglang_kevlar.runtime.supervisor.member import EarlyEnds, Member
+from sglang_kevlar.runtime.supervisor.member import EarlyEnds, Member, has_failed_by_itself
 from sglang_kevlar.runtime.supervisor.new_processes import NewProcesses
 from sglang_kevlar.runtime.supervisor.orders import Order, Rendezvous
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
@@ -149,7 +150,10 @@ class Supervisor(EpochController[Member]):
             self._forks.hand_to(*loop)
         else:
             self._forks = ForkServerClient(fork_server, plan.kevlar.start_timeout, *loop)
-        context = SupervisorContext(paths, plan, group)
+        self._companions = Companions(
+            paths, plan.launch_id, group, self._forks, self._watch, self._unwatch, self._pass_on
+        )
+        context = SupervisorContext(paths, plan, group, self, self._companions)
         self._plugins = [plugin(context) for plugin in plugins]
         self._early = EarlyEnds(self._watch, self._unwatch, self._on_early_end)
         self._standby = WarmStandby(self, self._promote_member, self._why_state_is_unusable, self._why_no_capacity)
@@ -191,6 +195,8 @@ class Supervisor(EpochController[Member]):
             if self._stop_deadline is None and (started := self._forks.step()) is not None:
                 # Not under the group's name, because processes recorded there are killed with their epoch.
                 record(self._paths.processes, f"template{self._group}", started.identity)
+            for plugin in self._plugins:
+                plugin.poll()
             if now >= self._start_at():
                 self._start()
             self._early.step()
@@ -202,6 +208,7 @@ class Supervisor(EpochController[Member]):
                     handler()
             self._obey_sigterm()
             self._check_deadlines()
+        self._companions.end()
         if not (hands_over := self._can_hand_over()):
             self._forks.end()
         self.phase = "stopped"
@@ -248,10 +255,18 @@ class Supervisor(EpochController[Member]):
     def begin_epoch(self, ahead: bool = False) -> int:
         epoch = group_files.next_epoch(self._paths, self._group)
         meeting = self._meet()
+        if not ahead:
+            if meeting.notes is None:
+                meeting = meeting._replace(notes=self._choose_start(meeting.port))
+            for plugin in self._plugins:
+                plugin.on_start(meeting)
         afresh = self.last_end.planned and not ahead
         worn_s = self._probation().worn_s
         self._order = Order(epoch, meeting.port, meeting.host, afresh=afresh, ahead=ahead, worn_s=worn_s)
         return epoch
+
+    def _choose_start(self, meeting_port: int) -> dict[str, int]:
+        return {name: note for plugin in self._plugins for name, note in plugin.choose_start(meeting_port).items()}
 
     def _why_no_capacity(self) -> str:
         return why_no_capacity(self._paths, self._plan, self._group)
@@ -361,9 +376,12 @@ class Supervisor(EpochController[Member]):
         if data is None:
             self._unwatch(member.stderr.fileno())
         elif data:
-            self._terminal.write(data)
-            if self._terminal.waiting:
-                self._watch(self._terminal.fileno(), self._on_terminal, zmq.POLLOUT)
+            self._pass_on(data)
+
+    def _pass_on(self, stderr: bytes) -> None:
+        self._terminal.write(stderr)
+        if self._terminal.waiting:
+            self._watch(self._terminal.fileno(), self._on_terminal, zmq.POLLOUT)
 
     def _on_terminal(self) -> None:
         self._terminal.flush()
@@ -384,7 +402,7 @@ class Supervisor(EpochController[Member]):
             for plugin in self._plugins:
                 plugin.on_memory_fault()
         self._on_dead(
-            member, member.describe_exit(status), by_itself=_by_itself(status), hopeless=status == EXIT_CONFIG
+            member, member.describe_exit(status), by_itself=has_failed_by_itself(status), hopeless=status == EXIT_CONFIG
         )
         self._unwatch(member.ready_fd)
         self._unwatch(member.stderr.fileno())
@@ -399,7 +417,7 @@ class Supervisor(EpochController[Member]):
             return
         self._read_status(member)
         status = member.process.early_status()
-        self._standby.on_ending(member, member.describe_exit(status), by_itself=_by_itself(status))
+        self._standby.on_ending(member, member.describe_exit(status), by_itself=has_failed_by_itself(status))
 
     def _given_up(self, cause: str) -> EpochEnd:
         end = super()._given_up(cause)
@@ -407,7 +425,9 @@ class Supervisor(EpochController[Member]):
         for member in self.members.values():
             if member.process.ending():
                 status = member.process.early_status()
-                return dataclasses.replace(end, cause=member.describe_exit(status), by_itself=_by_itself(status))
+                return dataclasses.replace(
+                    end, cause=member.describe_exit(status), by_itself=has_failed_by_itself(status)
+                )
         return end
 
     def _report_first(self) -> None:
@@ -603,16 +623,11 @@ class Supervisor(EpochController[Member]):
     def _reap_adopted(self) -> None:
         """Reap adopted orphans, such as the children of dead members."""
         members = {member.process.pid for member in self._all()}
-        reap_adopted(members.union(self._forks.pids))
+        reap_adopted(members.union(self._forks.pids, self._companions.pids))
 
     def log(self, text: str) -> None:
         stamp = time.strftime("%Y-%m-%d %H:%M:%S")
         self._terminal.write(f"[{stamp} kevlar] worker group {self._group}: {text}\n".encode())
-
-
-def _by_itself(status: int) -> bool:
-    """Whether a process with this exit status failed by itself, rather than being killed."""
-    return status not in (-signal.SIGKILL, -signal.SIGTERM, EXIT_WEIGHTS_GONE)
 
 
 #: Creates and runs the supervisor of a group, and returns the exit status. Takes the paths, the plan, the number of the

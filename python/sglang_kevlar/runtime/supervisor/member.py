@@ -95,6 +95,11 @@ class Member:
         self.stderr.close()
 
 
+def has_failed_by_itself(status: int) -> bool:
+    """Whether a process with this exit status failed by itself, rather than being killed."""
+    return status not in (-signal.SIGKILL, -signal.SIGTERM, EXIT_WEIGHTS_GONE)
+
+
 class EarlyEnds:
     """Detects that a process is exiting, before the exit is complete, which takes long with much memory.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -19,6 +20,8 @@ class Rendezvous(NamedTuple):
     port: int
     #: None for a group that is on this host alone
     host: str | None = None
+    #: what the group's first node has decided for the start (`SupervisorPlugin.choose_start`); None if it is this host
+    notes: Mapping[str, int] | None = None
 
 
 class Order(msgspec.Struct, frozen=True):

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.runtime.supervisor.controller import EpochEnd
+from sglang_kevlar.runtime.supervisor.companions import Companions
+from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd
+from sglang_kevlar.runtime.supervisor.member import Member
+from sglang_kevlar.runtime.supervisor.orders import Rendezvous
 
 
 @dataclass(frozen=True)
@@ -15,6 +19,9 @@ class SupervisorContext:
     paths: Paths
     plan: LaunchPlan
     group: int
+    #: For a plugin that runs processes. They may be used in hooks, but not in a constructor.
+    supervisor: EpochController[Member] | None = None
+    companions: Companions | None = None
 
 
 class SupervisorPlugin:
@@ -25,6 +32,16 @@ class SupervisorPlugin:
 
     def __init__(self, context: SupervisorContext) -> None:
         self.context = context
+
+    def poll(self) -> None:
+        """Called in each iteration of the supervisor's loop, and so after each exit of a process."""
+
+    def choose_start(self, meeting_port: int) -> Mapping[str, int]:
+        """Notes for `on_start` on all nodes of the group. Called on the first node. Raises OSError."""
+        return {}
+
+    def on_start(self, meeting: Rendezvous) -> None:
+        """An epoch begins that is no warm standby. Its new processes have not been started yet."""
 
     def on_ready(self, start_s: float) -> None:
         """An epoch is ready, ``start_s`` seconds after it began."""

@@ -262,7 +262,9 @@ def _methods_in_effect(system: Kevlar, earlier_pids: set[int]) -> list[str]:
     )
     samples = (sample for family in families for sample in family.samples if sample.value)
     formed = {sample.labels["how"] for sample in samples if sample.name == "sglang_kevlar_groups_formed_total"}
+    origins = {group["last_outage"]["weights_from"] for group in groups if group["last_outage"]}
     effects = {
+        "--weight-cache-mode": "weight cache" in origins,
         "--keep-kv": any(map(_has_restored_its_pool, groups)),
         "--next-epoch": "ahead" in formed,
         "--reform": "reformed" in formed,

@@ -65,7 +65,11 @@ def faster_recoveries(flags: Flags, on_gpus: bool) -> list[Flags]:
     def is_set(name: str, values: list[str]) -> bool:
         return flags.get(name) == values if on_gpus else flags.get(name) != ["off"]
 
-    methods = ("--keep-kv on", "--keep-kv on --next-epoch on", "--reform on --spare-ranks 1")
+    methods = ["--keep-kv on", "--keep-kv on --next-epoch on", "--reform on --spare-ranks 1"]
+    # A trial costs two starts. Other flags that rule the daemons out are rare, or depend on the model.
+    are_daemons_ruled_out = "--speculative-algorithm" in flags or flags.get("--keep-kv") == ["on"]
+    if on_gpus and not are_daemons_ruled_out and flags.get("--weight-cache-mode") != ["client"]:
+        methods.insert(0, "--weight-cache-mode daemon")
     parsed = (parse(method.split()) for method in methods)
     return [method for method in parsed if not all(is_set(*flag) for flag in method.items())]
 

@@ -1,4 +1,4 @@
-"""Lets ranks use SGLang's weight cache daemon (``--weight-cache-mode client``) across restarts.
+"""Lets ranks use SGLang's weight cache daemon across restarts: an operator's, or our own (`weights.daemons`).
 
 There is one daemon per device, and it keeps running when a group crashes. So a starting rank maps its weights from the
 daemon instead of loading them, and a spare rank takes no memory for weights. SGLang decides which rank attaches to
@@ -14,20 +14,25 @@ import socket
 import threading
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from sglang.srt.arg_groups.overrides import declare_resolution
 from sglang.srt.platforms import current_platform
 from sglang.srt.weight_cache.protocol import get_socket_path, recv_msg, send_msg
 
-from sglang_kevlar.config.plan import EXIT_WEIGHTS_GONE
+from sglang_kevlar.config.files import read_json_if_exists
+from sglang_kevlar.config.plan import EXIT_WEIGHTS_GONE, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.upstream.adapter import kv_api
+from sglang_kevlar.weights.daemons.record import DaemonRecord
 
 logger = logging.getLogger(__name__)
 
 #: how long a daemon has to reply, and the interval between attempts to reach one
 _REPLY_TIMEOUT_S, _POLL_INTERVAL_S = 5.0, 0.2
+#: how long a supervised daemon that has loaded may stay silent, before the start fails and it is replaced
+_SILENCE_TIMEOUT_S = 60.0
 #: the interval between log lines while a rank waits for its daemon
 _LOG_INTERVAL_S = 30.0
 #: how long an exiting rank waits for its last log line, in case the log is blocked
@@ -39,8 +44,52 @@ _watched: set[int] = set()
 last_mapped: linux.ProcessId | None = None
 
 
+class Supervised(NamedTuple):
+    """The daemon that the supervisor has started for this rank."""
+
+    weights_id: str
+    #: for how long this rank has waited for the daemon's load; 0 if it had the weights already
+    waited_s: float
+
+
+def attach(server_args: Any, paths: Paths, group: int, rank: int) -> Supervised | None:
+    """Wait for this rank's supervised daemon, and make SGLang map its weights. None if the group has no daemons now.
+
+    Call this before SGLang measures the free memory, to which it adds the daemon's weights. Raises TimeoutError.
+    """
+    began = ended = clock.monotonic()
+    while (record := read_json_if_exists(paths.daemon_record(group), DaemonRecord)) and not record.weights_ids:
+        time.sleep(_POLL_INTERVAL_S)
+        ended = clock.monotonic()
+    if record is None:
+        declare_resolution(server_args, "sglang_kevlar", weight_cache_mode="off")
+        return None
+    path = paths.daemon_socket(group, rank)
+    deadline = clock.monotonic() + _SILENCE_TIMEOUT_S
+    while _daemon_at(path) is None:
+        if clock.monotonic() >= deadline:
+            raise TimeoutError(f"the weight cache daemon of rank {rank} has not replied for {_SILENCE_TIMEOUT_S:g} s")
+        time.sleep(_POLL_INTERVAL_S)
+    declare_resolution(server_args, "sglang_kevlar", weight_cache_mode="daemon", weight_cache_socket=path)
+    ignore_files()
+    kv_api.weight_cache_loader()._start_daemon_liveness_watchdog = _end_with_daemon
+    return Supervised(record.weights_ids[rank], ended - began)
+
+
+def ignore_files() -> None:
+    """Leave the checkpoint's files out of SGLang's comparison of a rank with its supervised daemon. Both call this.
+
+    The daemon serves only this group, and keeps its weights when the files are replaced or deleted.
+    """
+    from sglang.srt.weight_cache import config, ipc_loader
+
+    config._weight_files = lambda model_config: ""
+    config._quant_files_hash = lambda model_config, quant_method: ""
+    config.path_checkpoint_id = ipc_loader.path_checkpoint_id = lambda: "the launch's"
+
+
 def prepare(mapped_once: Path) -> None:
-    """Change how SGLang finds the daemon. Call this once, before weights are loaded.
+    """Change how SGLang finds an operator's daemon. Call this once, before weights are loaded.
 
     ``mapped_once`` is a file that exists if this rank has ever mapped its weights from a daemon. From then on, the rank
     waits until a daemon replies. (If that takes too long, the supervisor aborts the start; a spare rank waits without a
@@ -62,8 +111,7 @@ def prepare(mapped_once: Path) -> None:
     def end_with_daemon(loader: Any, daemon: int | None, *, fatal: bool = True) -> None:
         global last_mapped
         last_mapped = None if daemon is None else linux.identify(daemon)
-        if fatal:  # otherwise the mapped weights outlive the daemon (--weight-cache-transport vmm_fd)
-            _exit_with(loader.socket_path, daemon)
+        _end_with_daemon(loader, daemon, fatal=fatal)
         mapped_once.touch()
 
     loader_class._fetch_from_cache = fetch_again
@@ -98,6 +146,11 @@ def _daemon_at(path: str) -> int | None:
         except (OSError, ValueError):
             return None
     return pid if reply.get("status") == "ok" else None
+
+
+def _end_with_daemon(loader: Any, daemon: int | None, *, fatal: bool = True) -> None:
+    if fatal:  # otherwise the mapped weights outlive the daemon (--weight-cache-transport vmm_fd)
+        _exit_with(loader.socket_path, daemon)
 
 
 def _exit_with(path: str, daemon: int | None) -> None:

@@ -75,9 +75,13 @@ class StartWeights:
         rank: int,
         files_first: bool,
         find_remote_offers: FindOffers | None = None,
+        daemon: cache_daemon.Supervised | None = None,
     ) -> None:
         """With ``files_first``, weights are copied from another group only if the files cannot be read. Without
-        ``find_remote_offers``, they are never copied from another host."""
+        ``find_remote_offers``, they are never copied from another host. With ``daemon``, they are only mapped."""
+        self._daemon = daemon
+        #: see `take_daemon_wait_s`
+        self._daemon_wait_s = 0.0 if daemon is None else daemon.waited_s
         self._find_remote_offers = find_remote_offers
         self._plan, self._paths, self._rank, self._files_first = plan, paths, rank, files_first
         try:
@@ -93,11 +97,11 @@ class StartWeights:
         #: where ranks of other hosts can fetch the weights; empty if they cannot
         self.endpoint = ""
         self._shared: SharedWeights | PersistentGpuWeights | None = None
-        if plan.shares_weights:
+        if plan.shares_weights and daemon is None:
             # A group may run on the cores of another NUMA node, far from the memory of the first one.
             path = paths.shared_weights(group if numa_nodes() > 1 else 0, rank)
             self._shared = SharedWeights(path, plan.kevlar.start_timeout / 2)
-        elif plan.keeps_on_device and not plan.reforms:  # a re-forming rank retains the model itself
+        elif plan.keeps_on_device and not plan.reforms and daemon is None:  # a re-forming rank retains its model
             place = paths.shared_weights(group, rank)
             self._shared = PersistentGpuWeights(place, paths.kept_descriptors, f"weights of {pool_name(group, rank)}")
         self.preload = UpdatePreload(paths, group, rank, is_first_on_host=rank == plan.ranks.start)
@@ -120,6 +124,11 @@ class StartWeights:
         """Where this epoch's weights came from. Call this once per epoch."""
         origin, self._origin = self._origin, MEMORY
         return origin
+
+    def take_daemon_wait_s(self) -> float:
+        """For how long this epoch has waited until its daemon had loaded the files. Call this once per epoch."""
+        waited_s, self._daemon_wait_s = self._daemon_wait_s, 0.0
+        return waited_s
 
     @property
     def gpu_weights(self) -> PersistentGpuWeights | None:
@@ -163,6 +172,10 @@ class StartWeights:
             self.preload.on_draft(options)
             return self._load(**options)
         self._loaded, self._origin = None, FILES
+        if self._daemon is not None:
+            self._origin = FILES if self._daemon_wait_s else CACHE
+            with loaded_weights_id.mapping(self._daemon.weights_id):
+                return self._load(**options)
         update = self.preload.choose(options)
         if update is not None and not self._can_map(options):
             return self._take_update(update, options)

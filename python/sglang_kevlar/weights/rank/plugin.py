@@ -69,6 +69,9 @@ class WeightsPlugin(RankPlugin):
     def add_init_info(self, info: dict[str, Any]) -> None:
         loader = self._loader
         info |= {WEIGHTS_FROM: loader.origin(), WEIGHTS_AT: loader.endpoint, WEIGHTS_NAME: loader.weights_name}
+        if waited_s := loader.take_daemon_wait_s():
+            timings = info.get("startup_time") or {}
+            info["startup_time"] = {**timings, "load_weight": timings.get("load_weight", 0.0) + waited_s}
 
     def before_messages(self, messages: list[Any]) -> None:
         self._loader.preload.before(messages)
