@@ -16,7 +16,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server import descriptors
 from sglang_kevlar.server.error_formats import Framing, error_body
-from sglang_kevlar.server.http_protocol import HttpProtocol, RefusedHeadError, close_longest_idle
+from sglang_kevlar.server.http_protocol import HttpProtocol, RefusedHeadError, close_longest_idle, with_connection_close
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class LimitedConnection(HttpProtocol):
         descriptors.note_client(self._descriptor)
         budget = descriptors.budget()
         if not self._fits(budget, margin=2 * budget.reserve):
-            _admitted.difference_update(close_longest_idle(keep=0))
+            _admitted.difference_update(close_longest_idle(keep=1))  # the newest is this one
         if self._fits(budget):
             _admitted.add(self)
             return
@@ -82,7 +82,7 @@ class LimitedConnection(HttpProtocol):
         if self._fits(descriptors.budget()):
             _admitted.add(self)
         elif self._is_exempt():
-            self.headers.append((b"connection", b"close"))  # so uvicorn closes the connection after its response
+            self.app = with_connection_close(self.app)
         else:
             self._turn_away()
             raise RefusedHeadError

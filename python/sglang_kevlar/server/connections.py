@@ -14,10 +14,11 @@ import asyncio
 from contextvars import ContextVar
 
 import uvicorn.config
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.server.connection_limit import LimitedConnection
+from sglang_kevlar.server.http_protocol import with_connection_close
 
 #: how many requests are read, or disconnects handled, in one event loop iteration
 MAX_PER_TICK = 16
@@ -71,7 +72,7 @@ def close_after_next() -> None:
     global _shutting_down
     _shutting_down = True
     for connection in _open:
-        connection.app = _with_connection_close(connection.app)
+        connection.app = with_connection_close(connection.app)
 
 
 def is_late() -> bool:
@@ -89,18 +90,6 @@ def are_open() -> bool:
 def unread_bytes() -> list[int]:
     """For each connection whose client does not keep up with its response, the bytes that wait to be sent."""
     return [connection.transport.get_write_buffer_size() for connection in _open if connection.flow.write_paused]
-
-
-def _with_connection_close(app: ASGIApp) -> ASGIApp:
-    async def respond(scope: Scope, receive: Receive, send: Send) -> None:
-        async def send_last(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                message = {**message, "headers": [*message.get("headers", ()), (b"connection", b"close")]}
-            await send(message)
-
-        await app(scope, receive, send_last)
-
-    return respond
 
 
 def _late(app: ASGIApp) -> ASGIApp:

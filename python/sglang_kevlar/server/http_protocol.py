@@ -228,6 +228,18 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
         self._timer = self.loop.call_later(LINGER_S, self.transport.close)
 
 
+def with_connection_close(app: ASGIApp) -> ASGIApp:
+    async def respond(scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_last(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                message = {**message, "headers": [*message.get("headers", ()), (b"connection", b"close")]}
+            await send(message)
+
+        await app(scope, receive, send_last)
+
+    return respond
+
+
 def _without_chunks(app: ASGIApp) -> ASGIApp:
     """Let the end of the connection end a response without a length, as HTTP/1.0 has it."""
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
-import subprocess
 from pathlib import Path
 from typing import Any
 
 from aiohttp import web
+
+from kevlar_testing.certificates import certificate_for_loopback
 
 
 class ClusterStandIn:
@@ -17,12 +18,8 @@ class ClusterStandIn:
 
     def __init__(self, account: Path) -> None:
         self.account = account
-        paths = str(account / "ca.crt"), str(account / "key.pem")
-        made = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", "/CN=kubernetes"]
-        made += ["-addext", "subjectAltName=IP:127.0.0.1", "-out", paths[0], "-keyout", paths[1]]
-        subprocess.run(made, check=True, capture_output=True)
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self._tls.load_cert_chain(*paths)
+        self.change_certificate()
         self.change_token("first")
         self._version = 100
         #: the oldest resource version from which a watch can resume
@@ -48,6 +45,9 @@ class ClusterStandIn:
     async def stop(self) -> None:
         self.cut()
         await self._runner.cleanup()
+
+    def change_certificate(self) -> None:
+        self._tls.load_cert_chain(*certificate_for_loopback(self.account, "ca"))
 
     def change_token(self, token: str) -> None:
         """Rotate the token; the old token becomes invalid."""

@@ -37,6 +37,7 @@ class Fleet:
         self.workers, self.proxies, self._front = workers, proxies, front
         self._numbers = itertools.count(1)
         self.failover = front.core.failover if isinstance(front, Router) else front.actor
+        self.registry = front.core.registry if isinstance(front, Router) else front.servers
 
     @property
     def failovers(self) -> list[str]:

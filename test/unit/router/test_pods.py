@@ -165,6 +165,7 @@ def test_changes_are_found_after_any_watch_interruption(tmp_path) -> None:
         version = await cluster.bookmark()
         await world.until(lambda: cluster.asked[-1].get("resourceVersion") == version)
         cluster.change_token("second")
+        cluster.change_certificate()
         cluster.cut()
         await cluster.pod("b", "127.0.0.2")
         await world.serving(2)

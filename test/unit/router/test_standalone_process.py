@@ -18,6 +18,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from kevlar_testing.certificates import certificate_for_loopback
 from kevlar_testing.fakes import relay_world
 from kevlar_testing.fakes.cluster_stand_in import ClusterStandIn
 from kevlar_testing.fakes.relay_world import (
@@ -50,14 +51,6 @@ TESTS = Path(__file__).parents[2]
 
 def key(value: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {value}"}
-
-
-def certificate(folder: Path, name: str, *options: str) -> tuple[str, str]:
-    paths = str(folder / f"{name}.crt"), str(folder / f"{name}.key")
-    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-days", "2"]
-    command += ["-subj", f"/CN={name}", "-addext", "subjectAltName=IP:127.0.0.1", *(options or ["-nodes"])]
-    subprocess.run([*command, "-out", paths[0], "-keyout", paths[1]], check=True, capture_output=True)
-    return paths
 
 
 class PausedStream:
@@ -166,7 +159,7 @@ async def test_a_config_file_sets_ports_keys_cors_and_the_log_folder(tmp_path: P
 
 @pytest.mark.io
 async def test_tls_on_both_sides_behind_a_root_path(tmp_path: Path) -> None:
-    own, of_worker, for_worker = (certificate(tmp_path, name) for name in ("router", "worker", "client"))
+    own, of_worker, for_worker = (certificate_for_loopback(tmp_path, name) for name in ("router", "worker", "client"))
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=for_worker[0])
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_cert_chain(*of_worker)
@@ -206,7 +199,7 @@ def test_port_in_use_fails_startup_with_a_one_line_error() -> None:
 def test_error_names_the_unusable_port_or_certificate(given: str, message: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name, *options in (("one",), ("other",), ("locked", "-passout", "pass:secret")):
-        certificate(tmp_path, name, *options)
+        certificate_for_loopback(tmp_path, name, *options)
     settings = flags.parse([*ALWAYS, *f"--port {{port}} {given}".format(port=free_port()).split()])
     with pytest.raises(OSError, match=message):
         open_ports(respond_json, settings)

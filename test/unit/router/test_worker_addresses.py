@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 from contextlib import closing
 from typing import Any
@@ -10,17 +11,26 @@ from typing import Any
 import pytest
 
 from kevlar_testing.fakes.mock_worker import StandIn
-from kevlar_testing.fakes.relay_world import eventually, router
-from sglang_kevlar.router.workers import addresses
+from kevlar_testing.fakes.relay_world import count_to, eventually, router
+from sglang_kevlar.router.workers import addresses, monitor
+from sglang_kevlar.router.workers.host_name import HostName
 from sglang_kevlar.router.workers.http import WorkerHttp
+from sglang_kevlar.server import descriptors
 
 pytestmark = pytest.mark.io
+
+
+NO_SUCH_NAME = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
 
 class Resolver:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         #: None makes lookups fail
         self.address: str | None = "127.0.0.1"
+        self.error = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        #: cleared to make lookups hang
+        self.responds = asyncio.Event()
+        self.responds.set()
         self.lookups = 0
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", self._look_up)
         monkeypatch.setattr(addresses, "RESOLVE_INTERVAL_S", 0.01)
@@ -28,8 +38,9 @@ class Resolver:
 
     async def _look_up(self, host: str, port: int | None, **_: Any) -> list[Any]:
         self.lookups += 1
+        await self.responds.wait()
         if self.address is None:
-            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+            raise self.error
         return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (self.address, port or 0))]
 
     async def answers(self, address: str | None) -> None:
@@ -58,6 +69,54 @@ async def test_failed_lookup_is_no_exit(monkeypatch) -> None:
         await resolver.answers("127.0.0.1")
         assert not ours.core.kevlar_status()["failovers"]
     await worker.die()
+
+
+@pytest.mark.parametrize("trouble", ["fails", "hangs"])
+async def test_address_is_kept_while_the_resolver_is_in_trouble(monkeypatch, trouble: str) -> None:
+    resolver, worker = Resolver(monkeypatch), await StandIn().start()
+    async with router(f"http://worker.test:{worker.port}") as ours:
+        await ours.until_serving(1)
+        resolver.address = None
+        if trouble == "hangs":
+            resolver.responds.clear()
+        worker.break_connections()
+        assert (await ours.ask("/generate", count_to(3))).status == 200
+        assert not ours.core.kevlar_status()["failovers"]
+        resolver.responds.set()
+    await worker.die()
+
+
+async def test_worker_whose_name_is_gone_finishes_its_requests_and_gets_no_more(monkeypatch) -> None:
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 0.02)
+    resolver, worker, other = Resolver(monkeypatch), await StandIn().start(), await StandIn().start()
+    async with router(f"http://worker.test:{worker.port}") as ours:
+        await ours.until_serving(1)
+        worker.hangs = True
+        running = ours.begin("/generate", {**count_to(3), "stream": False})
+        await eventually(lambda: any(not body.get("stream") and body["input_ids"] == [0] for body in worker.asked))
+        await ours.ask("/workers", {"url": other.url})
+        await ours.until_serving(2)
+        resolver.address, resolver.error = None, NO_SUCH_NAME
+        await eventually(lambda: "no longer exists" in ours.core.kevlar_status()["groups"][0]["cause"])
+        assert (await ours.ask("/generate", count_to(3))).status == 200
+        assert not ours.core.kevlar_status()["failovers"]
+        worker.hangs = False
+        assert (await running.end()).status == 200
+        await eventually(lambda: len(ours.relay.serving()) == 1)
+        await resolver.answers("127.0.0.1")
+        await ours.until_serving(2)
+    await asyncio.gather(worker.die(), other.die())
+
+
+async def test_name_is_not_gone_if_the_resolver_had_no_descriptor(monkeypatch) -> None:
+    def none_is_free() -> int:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    resolver, host = Resolver(monkeypatch), HostName("worker.test")
+    assert await host.addresses() == ["127.0.0.1"]
+    resolver.address, resolver.error = None, NO_SUCH_NAME
+    monkeypatch.setattr(descriptors, "lowest_free", none_is_free)
+    assert await host.addresses() == ["127.0.0.1"] and not host.is_gone
 
 
 async def test_only_a_host_that_neither_accepts_nor_refuses_connections_is_unreachable() -> None:
