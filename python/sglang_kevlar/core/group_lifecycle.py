@@ -98,6 +98,8 @@ class GroupLifecycle:
         self.gpu_name = ""
         #: the weight version that an external worker has last reported; None for other groups
         self.weight_version: str | None = None
+        #: the LoRA adapters that an external worker is known to have; empty for other groups, which all have the same
+        self.adapters: set[str] = set()
         #: None in the configured layout
         self.reduced: ReducedLayout | None = None
         #: the optional features that are switched off (`core.feature_switches`)
@@ -261,6 +263,10 @@ class KnownGroup:
         self.drains: dict[DrainOwner, float] = {}
         #: any other reason why the group gets no requests although it could serve: it leaves, or its pod is not ready
         self.withheld = ""
+        #: whether a restart has left an external worker with other weights than the rest (`router.workers.weights`)
+        self.weights_differ = False
+        #: whether it therefore gets requests only while no other group serves
+        self.is_last_resort = False
         self.worker_type: WorkerType = ""
         #: those of the last epoch that was ready
         self.limits = UNLIMITED
@@ -280,6 +286,9 @@ class KnownGroup:
         """Identifies the group for the next frontend, which may give it another id."""
         return str(self.id)
 
+    def readmit(self) -> None:
+        """An operator lets the group serve although it `is_last_resort`."""
+
     def migrates_in(self, now: float) -> float | None:
         """Seconds until the requests of a draining group migrate."""
         return max(0.0, min(self.drains.values()) - now) if self.drains else None
@@ -289,7 +298,7 @@ class KnownGroup:
         lifecycle = self.lifecycle
         if not lifecycle.is_ready:
             return "down" if lifecycle.is_over else "starting"
-        if self.drains or self.withheld:
+        if self.drains or self.withheld or (self.is_last_resort and not lifecycle.serves):
             return "draining"
         if lifecycle.suspicions:
             return "suspect"
@@ -301,8 +310,8 @@ def choose_serving(lifecycles: Collection[GroupLifecycle], wanted: int) -> None:
 
     Every active group serves if it can, and a standby for each of the ``wanted`` ones that cannot. If none is wanted,
     because all have left on purpose, all standbys serve. A suspect group serves only when no other is left: on a
-    machine with too little CPU, all groups may be suspect at once. A prefill or decode worker serves only while one of
-    its partners does.
+    machine with too little CPU, all groups may be suspect at once. A worker with outdated weights comes even after
+    those. A prefill or decode worker serves only while one of its partners does.
     """
     able: dict[tuple[str, bool, bool], list[GroupLifecycle]] = {}
     for lifecycle in lifecycles:
@@ -311,7 +320,8 @@ def choose_serving(lifecycles: Collection[GroupLifecycle], wanted: int) -> None:
             able.setdefault(kind, []).append(lifecycle)
     serving: set[GroupLifecycle] = set()
     for fit in able.values():
-        serving |= _with_needed_standbys(fit, wanted)
+        preferred = [lifecycle for lifecycle in fit if not lifecycle.known.is_last_resort]
+        serving |= _with_needed_standbys(preferred or fit, wanted)
     serving = _without_unpaired(serving)
     for lifecycle in lifecycles:
         if lifecycle.serves and lifecycle not in serving:

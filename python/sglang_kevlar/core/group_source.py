@@ -246,6 +246,7 @@ class GroupSource:
                 "epoch": g.epoch,
                 "pids": processes({}),
                 "cause": g.lifecycle.cause or "; ".join(g.lifecycle.suspicions),
+                "weights_differ": g.weights_differ,
                 "slowdown": round(g.lifecycle.slowdown, 1) if g.lifecycle.is_slow else None,
                 "max_req_len": None if g.limits == UNLIMITED else g.limits.max_req_len,
                 "retry_in": 0.0,

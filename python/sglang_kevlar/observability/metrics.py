@@ -30,6 +30,7 @@ from sglang_kevlar.core.waiting import WaitReason
 CONDITIONS = {
     "feature_off": ("An optional feature is off in a worker group.", ("group", "feature", "cause")),
     "batch_limit": ("A worker group runs smaller batches after crashes, as with these flags.", ("group", "flags")),
+    "group_weights_differ": ("A restart has left an external worker with other weights than the rest.", ("group",)),
     "device_quarantined": ("A GPU is out of service (quarantined).", ("host", "device", "uuid")),
     "group_displaced": ("A worker group runs on other or fewer GPUs than it was configured with.", ("name", "layout")),
 }

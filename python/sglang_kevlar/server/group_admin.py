@@ -67,10 +67,13 @@ class GroupAdmin:
         """Stop routing requests to this group, and migrate its running requests after ``grace`` seconds.
 
         The drain persists across restarts of the group. A later call for the same ``owner`` replaces the deadline, and
-        None ends that owner's drain.
+        None ends that owner's drain. If an operator has no drain to end, None readmits a worker with outdated weights:
+        the end of the drain for a restart must not, because the operator may not know what the restart has lost.
         """
         if grace is None:
-            self.known(group).drains.pop(owner, None)
+            was_drained = self.known(group).drains.pop(owner, None) is not None
+            if owner == "operator" and not was_drained:
+                self.known(group).readmit()
         else:
             self.known(group).drains[owner] = clock.monotonic() + grace
         self._failover.route()
