@@ -4,7 +4,7 @@ The stall may end by itself, and one of the requests may have caused it. So thes
 
 * A request that may be the cause stays (`Judge.may_be_relieved`).
 * A request that would lose something waits longer (`_patience_s`).
-* No group gets more prefill time than the stall has lasted.
+* Each group gets less prefill time than the stall has lasted.
 * A group that has been quiet itself takes nothing, because it may pause for the same reason.
 
 A full group takes requests too. Streams are first in its queue, as after a crash.
@@ -28,8 +28,12 @@ from sglang_kevlar.core.prefill_time import tail_cost
 from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.core.stall import LONG_STALL_S, MIN_STALL_S, Stall
 
+#: The moves may cost a group this share of the stall in prefill time. Its own streams decode in the rest.
+PREFILL_SHARE = 2 / 3
 #: A group takes no requests if it has been quiet for this share of the stall.
 QUIET_SHARE = 0.5
+#: A stream keeps its place this long if it would only queue elsewhere, and a request that stays would take that place.
+CONTESTED_PLACE_S = 5.0
 #: Seconds between two rounds of moves. Each round is a failover in the status and the metrics.
 ROUND_INTERVAL_S = 1.0
 #: A round ends when so many requests have exceeded a group's prefill time, which bounds its work.
@@ -57,15 +61,20 @@ class StallRelief:
         on_source = self._dispatcher.requests_on(self._source.group, self._source.epoch)
         # Streams go first, and among them the shortest, which frees the most clients for the prefill time.
         on_source.sort(key=lambda each: (not each.delivered_tokens, -each.priority, each.entry.context_tokens))
+        leavers = dict.fromkeys(filter(self._may_leave, on_source))
+        has_rivals = any(not each.entry.had_token and each not in leavers for each in on_source)
+        keeps_places = stalled_s < CONTESTED_PLACE_S and (has_rivals or self._source.lifecycle.foreign_requests > 0)
         targets: dict[InFlight, int] = {}
         misfits = 0
-        for request in filter(self._may_leave, on_source):
+        for request in leavers:
             if misfits >= MAX_MISFITS and request.delivered_tokens:
                 continue
             if (target := self._target_for(request, healthy, stalled_s)) is None:
                 continue
+            if keeps_places and request.entry.had_token and _would_queue(request, target):
+                continue
             cost_s = self._added_prefill_s(request, target)
-            if self._spent_s[target.lifecycle] + cost_s > stalled_s:
+            if self._spent_s[target.lifecycle] + cost_s > PREFILL_SHARE * stalled_s:
                 misfits += 1
                 continue
             self._spent_s[target.lifecycle] += cost_s
@@ -136,6 +145,10 @@ class StallRelief:
         if not request.delivered_tokens and not request.entry.had_token:
             tokens = max(0.0, tokens - (demand.context_tokens - request.cached_tokens_on_group))
         return tail_cost(tokens, demand.context_tokens) * target.speed.prefill_token_s
+
+
+def _would_queue(request: InFlight, target: GroupLoad) -> bool:
+    return target.is_full or not target.can_run(request.entry.reserved_tokens, request.adapter)
 
 
 def _reported_stall(lifecycle: GroupLifecycle, now: float) -> Stall:
