@@ -129,10 +129,10 @@ def cpu_seconds(pid: int) -> float:
     return time.clock_gettime((~pid << 3) | 2)
 
 
-def make_model() -> Path:
-    """The four-layer random-weight float32 Llama of tools/tiny_models/make_models.py. Created if it is missing."""
+def make_model(kind: str = "llama") -> Path:
+    """A four-layer random-weight float32 model of tools/tiny_models/make_models.py. Created if it is missing."""
     script = [sys.executable, str(ROOT / "tools/tiny_models/make_models.py"), str(ROOT / "models/four-layers")]
-    made = subprocess.run([*script, "--kind", "llama", "--layers", "4"], check=True, capture_output=True, text=True)
+    made = subprocess.run([*script, "--kind", kind, "--layers", "4"], check=True, capture_output=True, text=True)
     return Path(made.stdout.split()[-1])
 
 

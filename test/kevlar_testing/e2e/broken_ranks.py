@@ -30,6 +30,7 @@ from kevlar_testing.e2e import (
     imposed_limits,
     ordered_faults,
     planted_faults,
+    planted_hangs,
     planted_models,
     raised_faults,
     step_calls,
@@ -235,6 +236,10 @@ def on_simulated_gpu() -> None:
 
 def with_planted_faults() -> None:
     planted_faults.install()
+
+
+def with_planted_hangs() -> None:
+    planted_hangs.install()
 
 
 def with_raised_faults() -> None:
