@@ -149,7 +149,8 @@ class Judge:
         if not loss.is_on_purpose:
             self._find_common_cause(incident)
         may_be_too_large = self._weigh_load(incident, previous, lifecycle)
-        prime_suspect = None if incident.id in self._probed else self._single_out(incident, suspects, on_trial)
+        has_unknown_requests = incident.id in self._probed or lifecycle.known.is_borrowed
+        prime_suspect = None if has_unknown_requests else self._single_out(incident, suspects, on_trial)
         _log_verdict(incident, loss, len(suspects), prime_suspect)
         if prime_suspect is None or incident.facts.is_worn:
             return

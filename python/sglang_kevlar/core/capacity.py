@@ -100,9 +100,18 @@ class Capacity:
             if not (preempted := self._preempted_by(request)):
                 return False
             freed_tokens = sum(map(self._reserved_for, preempted))
+        return self.has_kv_for(request, freed_tokens)
+
+    def has_kv_for(self, request: InFlight, freed_tokens: float = 0.0) -> bool:
         if not self._pool_tokens:  # an external worker that does not report its size
             return True
         return self._needed_by(request) + self._reserved_beside(request) < self._free_tokens + freed_tokens
+
+    @property
+    def spare_tokens(self) -> int:
+        """The KV that is neither used nor reserved for the output of running requests."""
+        reserved = self._reserved_tokens * self._rank_requests / len(self._running) if self._running else 0
+        return max(0, int(self._free_tokens - reserved))
 
     def _preempted_by(self, request: InFlight) -> list[InFlight]:
         """SGLang preempts only for a place, and each arriving request takes one first."""

@@ -12,9 +12,11 @@ import msgspec
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_sizes import BatchRules
+from sglang_kevlar.core.borrowing import Borrowing
 from sglang_kevlar.core.context_limits import ContextLimits
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, choose_serving
 from sglang_kevlar.core.group_limits import GroupLimits
+from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_messages import (
     ADAPTER_SLOTS,
     BATCH_RULES,
@@ -56,8 +58,11 @@ class ConnectedGroups:
     hooks: Sequence[RequestHooks]
 
     def __post_init__(self) -> None:
-        #: A group has a channel as soon as it is ready, and serves a little later.
+        #: Those of the server's own groups. A group has a channel as soon as it is ready, and serves a little later.
         self.channels: dict[int, Channel] = {}
+        #: those of other servers' groups, and the rules for their use
+        self.borrowed: dict[int, Channel] = {}
+        self.borrowing = Borrowing()
         self.limits = ContextLimits()
         #: whether a group was down or starting at `update_limits`; otherwise the limits change only with an event
         self.limits_may_lapse = False
@@ -70,6 +75,35 @@ class ConnectedGroups:
         #: for `served_s`: the seconds of earlier periods of service, and when this one began; None while none serves
         self._served_before_s = 0.0
         self._serves_since: float | None = None
+
+    def channel(self, group: int) -> Channel:
+        """Of a connected group, whether it is an own or a borrowed one."""
+        return self.channels.get(group) or self.borrowed[group]
+
+    def find_channel(self, group: int) -> Channel | None:
+        return self.channels.get(group) or self.borrowed.get(group)
+
+    def is_borrowing(self) -> bool:
+        """Whether requests may go to borrowed groups: there are some, and no own group serves and makes progress."""
+        if not self.borrowed:
+            return False
+        own = (channel.lifecycle for channel in self.channels.values())
+        return not any(each.serves and not each.is_stalled and not each.held_up for each in own)
+
+    def takers(self) -> dict[int, GroupLoad]:
+        """The groups to which requests may migrate: the serving ones, and borrowed ones while `is_borrowing`."""
+        borrowed = self.borrowed if self.is_borrowing() else ()
+        return self.router.groups | {group: self.router.load_of(group) for group in borrowed}
+
+    def count_borrowed(self) -> int:
+        """How many requests run on borrowed groups."""
+        return sum(map(self.router.requests_on, self.borrowed))
+
+    def open_borrowed(self, ready: GroupReady) -> Channel:
+        """The group's source keeps its `GroupLoad` up to date."""
+        channel = self.borrowed[ready.group] = self.worker_groups.open(ready)
+        self.router.add(ready.lifecycle, capacity_tokens=0)
+        return channel
 
     def open(self, ready: GroupReady) -> Channel:
         group, epoch = ready.group, ready.epoch
@@ -119,6 +153,8 @@ class ConnectedGroups:
     def lost(self, channel: Channel) -> None:
         """An epoch has ended. The group gets no more requests, and is fenced soon."""
         lifecycle = channel.lifecycle
+        if lifecycle.known.is_borrowed:
+            return
         lifecycle.known.lost_at = clock.monotonic()
         # Noted now, because the hooks forget this group at the next change.
         lifecycle.shadow_holder = self.shadow_holder(lifecycle.group)
@@ -129,7 +165,8 @@ class ConnectedGroups:
         if left:
             self.metrics.left(channel.group)
         channel.close()
-        del self.channels[channel.group]
+        channels = self.borrowed if channel.lifecycle.known.is_borrowed else self.channels
+        del channels[channel.group]
         self.router.remove(channel.group)
 
     def send(self, channel: Channel, message: object) -> bool:

@@ -122,7 +122,7 @@ class Dispatcher(Generic[RequestT]):
         return [self.in_flight[entry.rid] for entry in self.journal.running_on(group, epoch)]
 
     def _channel_of(self, request: InFlight) -> Channel:
-        return self.groups.channels[request.attempt.group]
+        return self.groups.channel(request.attempt.group)
 
     def place(self, request: RequestT, pinned_group: int | None = None) -> None:
         """Dispatch a new request, hold it, or refuse it."""
@@ -466,7 +466,7 @@ class Dispatcher(Generic[RequestT]):
             self._hold_accepted(request)
             self.events.held(entry.rid)
         else:
-            channel = self.groups.channels[group]
+            channel = self.groups.channel(group)
             if source is not None and cause in (Cause.QUEUE_MOVE, Cause.RETRACTION):
                 self.events.moved(entry.rid, from_group=source.group, group=group, epoch=channel.epoch)
             if request.call is not None:  # during a rolling update, a request without output may get newer weights
@@ -519,6 +519,9 @@ class Dispatcher(Generic[RequestT]):
         """
         eligibility = self.eligibility
         here = self._channel_of(request).lifecycle
+        if here.known.is_borrowed:
+            self.take_back(request, was_refused=True)
+            return True
         may_fare_better = bool(needs_tokens) or request.origin is not None
         if request.is_probe or not eligibility.may_move(request) or not may_fare_better:
             return False
@@ -540,6 +543,12 @@ class Dispatcher(Generic[RequestT]):
         self.relocate(request, Cause.RELIEF if request.delivered_tokens else Cause.QUEUE_MOVE, group)
         return True
 
+    def take_back(self, request: RequestT, was_refused: bool) -> None:
+        """Hold a request that a borrowed group does not run. ``was_refused``: it would not at any other time either."""
+        if was_refused:
+            request.refused_by |= {self._channel_of(request).lifecycle}
+        self.relocate(request, Cause.RELIEF if request.entry.started else Cause.QUEUE_MOVE)
+
     def _hold_for_larger_group(self, request: RequestT) -> None:
         is_new = not (request.entry.was_accepted or request.delivered_tokens)
         self._take_off(request, Cause.QUEUE_MOVE)
@@ -554,14 +563,14 @@ class Dispatcher(Generic[RequestT]):
         entry = request.entry
         if entry.redirects:
             self.redirected.add(entry.rid)
-            epoch = self.groups.channels[group].epoch
+            epoch = self.groups.channel(group).epoch
             self.events.redirected(entry.rid, group=group, epoch=epoch, delivered_tokens=request.delivered_tokens)
         elif not entry.handoffs:
             self.events.dispatched(entry.rid)
         self._send(request, group)
 
     def _send(self, request: RequestT, group: int) -> None:
-        entry, channel, router = request.entry, self.groups.channels[group], self.groups.router
+        entry, channel, router = request.entry, self.groups.channel(group), self.groups.router
         if request.call is not None:
             request.call.begun = True
         attempt = self.journal.begin_attempt(entry, group, channel.epoch, clock.monotonic(), channel.lifecycle.weights)
@@ -592,7 +601,8 @@ class Dispatcher(Generic[RequestT]):
     def abort(self, abort: Abort) -> None:
         """Abort one request, or all. A request that is on no group ends here, the others when their group says so."""
         if abort.abort_all:
-            for channel in [channel for channel in self.groups.channels.values() if channel.lifecycle.is_up_to_date]:
+            channels = [*self.groups.channels.values(), *self.groups.borrowed.values()]
+            for channel in [channel for channel in channels if channel.lifecycle.is_up_to_date]:
                 self.groups.send(channel, self.abort_of_all(abort))
             targets = list(self.in_flight.values())
         else:
@@ -619,7 +629,8 @@ class Dispatcher(Generic[RequestT]):
         """Tell the group to stop a request. The caller ends the attempt in the journal, which fences its outputs."""
         channel = self._channel_of(request)
         has_accepted = request.origin is None or request.entry.had_token
-        if has_accepted and channel.lifecycle not in request.refused_by and not request.is_on_retry:
+        may_return = channel.lifecycle not in request.refused_by and not channel.lifecycle.known.is_borrowed
+        if has_accepted and may_return and not request.is_on_retry:
             request.origin = channel.lifecycle
         self.groups.send(channel, self.make_abort(rid=request.attempt.wire_rid))
 

@@ -78,10 +78,11 @@ class Drainer:
             if channel is None or not (cause := _drain_cause(channel.lifecycle)):
                 return 0
             requests = self.dispatcher.requests_on(group, channel.epoch)
-            if channel.lifecycle.serves:
+            is_borrowing = self.groups.is_borrowing()
+            if channel.lifecycle.serves and not is_borrowing:
                 return len(requests)  # no other group serves, so they would come back
             going = [each for each in requests if self._has_target(each) and (as_lost or self._can_migrate(each))]
-            has_time = _has_time_left(channel.lifecycle)
+            has_time = _has_time_left(channel.lifecycle) or is_borrowing  # a borrowed group has no queue
             targets = self._targets([each for each in going if has_time and each.entry.had_token])
             targets |= {each: None for each in going if not (has_time and each.entry.had_token)}
             if targets:
@@ -122,7 +123,8 @@ class Drainer:
             if channel.closed or not channel.lifecycle.is_stalled:
                 return
             relief = self._relief_of(channel)
-            if not channel.lifecycle.serves and (targets := relief.plan(clock.monotonic())):
+            has_successor = not channel.lifecycle.serves or self.groups.is_borrowing()
+            if has_successor and (targets := relief.plan(clock.monotonic())):
                 self._relieved.add(channel)
                 self._migrate(channel, targets, "; ".join(channel.lifecycle.suspicions), "hang")
 
@@ -150,7 +152,7 @@ class Drainer:
                 continue
             # An external worker does not say whether it has started a request.
             has_resumed = (
-                entry.started if self.groups.channels[entry.attempt.group].reports_progress else entry.had_token
+                entry.started if self.groups.channel(entry.attempt.group).reports_progress else entry.had_token
             )
             may_return = dispatcher.eligibility.origin_of(request) is origin and dispatcher.eligibility.may_move(
                 request
@@ -160,7 +162,7 @@ class Drainer:
 
     def _targets(self, requests: list[InFlight]) -> dict[InFlight, int | None]:
         """A group for each of these requests that a healthy group would run at once. Streams get theirs first."""
-        loads = self.groups.router.groups.values()
+        loads = self.groups.takers().values()
         free = [copy.copy(load) for load in loads if load.has_place and not load.lifecycle.suspicions]
         targets: dict[InFlight, int | None] = {}
         for request in sorted(requests, key=lambda each: (not each.entry.delivered, -each.entry.context_tokens)):

@@ -34,10 +34,10 @@ class Eligibility:
     # ---- for any request -----------------------------------------------------------------------------------------
 
     def is_served(self, request: InFlight) -> bool:
-        """Whether a serving group has the weights for this request, and fits it (`core.context_limits`)."""
+        """Whether a serving or a borrowed group has the weights for this request, and fits it."""
         if self.groups.limits.steps or request.entry.needed_weights_id:
             return bool(self._fitting(request))
-        return self.groups.router.any_serves(self.weights_for(request.entry))
+        return self.groups.router.any_serves(self.weights_for(request.entry)) or bool(self.borrowable(request))
 
     def candidates(self, request: InFlight) -> Loads:
         """The groups by which the request `is_served`, except one that is kept for a suspect's trial."""
@@ -45,6 +45,18 @@ class Eligibility:
 
     def candidates_in_role(self, request: InFlight) -> Loads:
         return self.groups.router.in_role(request.entry, self.candidates(request))
+
+    def borrowable(self, request: InFlight) -> Loads:
+        """The borrowed groups that would run the request now; none while an own group is healthy."""
+        groups = self.groups
+        if not groups.is_borrowing():
+            return {}
+        loads = {group: groups.router.load_of(group) for group in groups.borrowing.lenders_for(request)}
+        weights = self.weights_for(request.entry)
+        loads = {group: load for group, load in loads.items() if load.lifecycle.weights == weights}
+        # A smaller group than the own one might end the response early.
+        context_tokens = min(self._context_need(request).preferred, groups.limits.present.max_req_input_len)
+        return with_context(context_tokens, _with_weights_id(request.entry, loads))
 
     def weights_for(self, entry: Entry) -> WeightsName:
         """The name of the weights that a group must have to run this request."""
@@ -64,6 +76,8 @@ class Eligibility:
         return not request.is_relayed and any(hook.needs_exact_group(request) for hook in self.hooks)
 
     def _fitting(self, request: InFlight) -> Loads:
+        if borrowable := self.borrowable(request):
+            return borrowable
         limits = self.groups.limits
         loads = _with_weights_id(request.entry, self.groups.router.with_weights(self.weights_for(request.entry)))
         return limits.candidates(self._context_need(request), loads) if limits.steps else loads
@@ -113,10 +127,10 @@ class Eligibility:
         able = router.in_role(entry, router.with_weights(self.weights_for(entry)))
         if self.journal.other_weights is not None and _may_switch_weights(request):
             able |= router.in_role(entry, router.with_weights(self.journal.weights))
-        able = self.supporting(request, able)
+        able = self.supporting(request, able | self.borrowable(request))
         source = self._channel_of(request)
         targets = (load for load in loads if load.lifecycle.group in able)
-        return [load for load in targets if _can_replace(self.groups.channels[load.lifecycle.group], source)]
+        return [load for load in targets if _can_replace(self.groups.channel(load.lifecycle.group), source)]
 
     def origin_of(self, request: InFlight) -> GroupLifecycle | None:
         """The group that the request was taken from, if that can still run it. It may be drained."""
@@ -129,13 +143,14 @@ class Eligibility:
         return origin if has_weights and is_sound else None
 
     def _channel_of(self, request: InFlight) -> Channel:
-        return self.groups.channels[request.attempt.group]
+        return self.groups.channel(request.attempt.group)
 
 
 def _can_replace(target: Channel, source: Channel) -> bool:
     """A request that one group has accepted may not be fit for another kind of group, or for a network."""
     loses_exactness = source.lifecycle.known.exact and not target.lifecycle.known.exact
-    leaves_host = target.remote and not source.remote
+    # What cannot be sent to a borrowed group returns (`Dispatcher.take_back`).
+    leaves_host = target.remote and not source.remote and not target.lifecycle.known.is_borrowed
     return target is not source and not loses_exactness and not leaves_host
 
 

@@ -116,7 +116,7 @@ class Failover(ABC, Generic[RequestT]):
 
     def on_event(self, event: Event) -> None:
         """Queue a membership change for `run`. A lost group gets no more requests from this moment on."""
-        channel = self.groups.channels.get(event.group)
+        channel = self.groups.find_channel(event.group)
         if isinstance(event, GroupLost) and channel is not None and channel.epoch == event.epoch:
             self.groups.lost(channel)
         self._inbox.put_nowait(event)
@@ -134,7 +134,8 @@ class Failover(ABC, Generic[RequestT]):
             await self.rebalancer.poll()
             self.dispatcher.poll()
             self._events.waiting(self.wait_reasons())
-            if len(self.dispatcher.waiting) and not self.groups.router.any_serves():
+            has_requests = len(self.dispatcher.waiting) > 0 or self.groups.count_borrowed() > 0
+            if has_requests and not self.groups.router.any_serves():
                 self.worker_groups.skip_backoff()
             for hook in self.hooks:
                 await hook.poll()
@@ -149,13 +150,15 @@ class Failover(ABC, Generic[RequestT]):
         return event
 
     async def _apply(self, event: Event) -> None:
-        channel = self.groups.channels.get(event.group)
+        channel = self.groups.find_channel(event.group)
         if isinstance(event, GroupReady):
-            self._connect(event)
+            connect = self._borrow if event.lifecycle.known.is_borrowed else self._connect
+            connect(event)
         elif channel is None or channel.epoch != event.epoch or isinstance(event, KillGroupMessage):
             pass  # that epoch is fenced already, or its source ends it
         elif isinstance(event, GroupLost):
-            await self._fail_over(channel, event)
+            fail_over = self._stop_borrowing if channel.lifecycle.known.is_borrowed else self._fail_over
+            await fail_over(channel, event)
         else:
             if isinstance(event, GroupSuspect):
                 logger.warning("%s is suspect: %s; others are preferred", channel.lifecycle, event.why)
@@ -189,6 +192,12 @@ class Failover(ABC, Generic[RequestT]):
             self._events.recovered(ready.group, ready.epoch, recovery)
         channel.on_fault = self._on_fault
         self.spawn(self._attach(channel))
+
+    def _borrow(self, ready: GroupReady) -> None:
+        if not ready.lifecycle.is_over:
+            self.spawn(self._receive(self.groups.open_borrowed(ready)))
+            ready.lifecycle.join()
+            self.route()
 
     async def _attach(self, channel: Channel) -> None:
         if not await channel.connected():
@@ -267,17 +276,31 @@ class Failover(ABC, Generic[RequestT]):
             hook.on_group_lost(event.group, event.epoch)
         entries = self.journal.fence(event.group, event.epoch, counted=not event.is_on_purpose)
         if entries or (lifecycle.has_joined and not removed):
-            rids, member = [entry.rid for entry in entries], {"group": event.group, "epoch": event.epoch}
-            self._events.failover(
-                **member, cause=event.cause, kind=event.kind, detect_ms=event.detect_s * 1e3, rids=rids
-            )
-            for request in filter(None, map(self.dispatcher.in_flight.get, rids)):
-                request.kv_holder = lifecycle.shadow_holder
-                self.dispatcher.relocate(request, Cause.FAILOVER)
+            self._migrate(entries, event, lifecycle.shadow_holder)
         elif not removed:  # the group never served, so this is no failover
             logger.error("%s was lost before it served: %s", lifecycle, event.cause)
         self.dispatcher.follow_verdicts()
         self.route()
+
+    async def _stop_borrowing(self, channel: Channel, event: GroupLost) -> None:
+        """As `_fail_over`. The loss of a borrowed group concerns this server only if it has requests there."""
+        for message in channel.take_all():
+            await self.handle_message(channel, message)
+        self.groups.close(channel)
+        if requests := self.dispatcher.requests_on(event.group, event.epoch):
+            self.dispatcher.judge.on_loss(event, channel.lifecycle, requests, clock.monotonic())
+            self.groups.borrowing.on_lender_lost(channel.lifecycle, requests)
+            entries = self.journal.fence(event.group, event.epoch, counted=not event.is_on_purpose)
+            self._migrate(entries, event, kv_holder=None)
+            self.dispatcher.waiting.requeue([held.rid for held in self.dispatcher.waiting])
+        self.route()
+
+    def _migrate(self, entries: list[Entry], event: GroupLost, kv_holder: int | None) -> None:
+        rids, member = [entry.rid for entry in entries], {"group": event.group, "epoch": event.epoch}
+        self._events.failover(**member, cause=event.cause, kind=event.kind, detect_ms=event.detect_s * 1e3, rids=rids)
+        for request in filter(None, map(self.dispatcher.in_flight.get, rids)):
+            request.kv_holder = kv_holder
+            self.dispatcher.relocate(request, Cause.FAILOVER)
 
     # ---- calls from the clients' side ----------------------------------------------------------------------------
 
@@ -291,9 +314,13 @@ class Failover(ABC, Generic[RequestT]):
             self.dispatcher.place(request, pinned_group)
 
     def count_held(self) -> int:
-        """How many requests wait in this frontend, and so are in no group's load report."""
+        """How many requests wait in this frontend, and so are in no group's load report.
+
+        Those on borrowed groups count while no own group serves, or a router would take this server for idle.
+        """
         at_channels = sum(channel.held_requests for channel in self.groups.channels.values())
-        return len(self.dispatcher.waiting) + len(self.slots.queue) + at_channels
+        borrowed = self.groups.count_borrowed() if self.groups.is_borrowing() else 0
+        return len(self.dispatcher.waiting) + len(self.slots.queue) + at_channels + borrowed
 
     def wait_reasons(self) -> dict[str, int]:
         """How many requests wait in this frontend for each `WaitReason`."""
@@ -342,5 +369,5 @@ class Failover(ABC, Generic[RequestT]):
         self._events.close()
         for task in self._tasks:
             task.cancel()
-        for channel in self.groups.channels.values():
+        for channel in (*self.groups.channels.values(), *self.groups.borrowed.values()):
             channel.close()

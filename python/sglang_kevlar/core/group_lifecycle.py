@@ -255,6 +255,8 @@ class KnownGroup:
 
     #: whether the group resumes exactly every request that is resumable at all
     exact = True
+    #: whether it is a replica of another server (`core.borrowing`)
+    is_borrowed = False
 
     def __init__(self, group: int, role: Role, args: FailoverSettings) -> None:
         self.id = group

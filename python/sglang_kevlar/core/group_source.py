@@ -188,6 +188,9 @@ class GroupSource:
     events to the frontend: one at a time and in order, even those that the frontend's own handler causes.
     """
 
+    #: `KnownGroup.is_borrowed` of all its groups
+    is_borrowed = False
+
     def __init__(self, table: GroupTable[Any], on_event: Callable[[Event], None]) -> None:
         self.table = table
         self._on_event = on_event

@@ -11,22 +11,26 @@ from sglang_kevlar.core.membership import GroupReady
 
 
 class WorkerGroups:
-    """Forwards each call to the source that has the group. Use it on the event loop's thread only."""
+    """Forwards each call to the source that has the group. Use it on the event loop's thread only.
+
+    What lists or describes groups leaves out the borrowed ones (`core.borrowing`).
+    """
 
     def __init__(self, sources: Sequence[GroupSource]) -> None:
-        self.sources = sources
+        self.sources = [source for source in sources if not source.is_borrowed]
+        self._all_sources = sources
 
     def start(self) -> None:
-        for source in self.sources:
+        for source in self._all_sources:
             source.start()
 
     def close(self) -> None:
         """Stop watching the groups. The groups keep running."""
-        for source in reversed(self.sources):
+        for source in reversed(self._all_sources):
             source.close()
 
     def _source(self, group: int) -> GroupSource | None:
-        return next((source for source in self.sources if group in source.table.groups), None)
+        return next((source for source in self._all_sources if group in source.table.groups), None)
 
     def all_known(self) -> Iterator[KnownGroup]:
         for source in self.sources:
@@ -34,7 +38,7 @@ class WorkerGroups:
 
     def known(self, group: int) -> KnownGroup | None:
         source = self._source(group)
-        return None if source is None else source.table.groups[group]
+        return None if source is None or source.is_borrowed else source.table.groups[group]
 
     @property
     def active(self) -> int:

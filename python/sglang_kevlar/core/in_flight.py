@@ -88,6 +88,8 @@ class InFlight(ABC):
 
     #: whether a router forwards the request unparsed; `RequestHooks` are not called for it
     is_relayed = False
+    #: Whether another server has sent it, and has its client. Its outputs go to `RequestHooks.on_lent_output`.
+    is_lent = False
 
     def __init__(self, entry: Entry, outcome: Outcome | None) -> None:
         self.entry = entry

@@ -36,6 +36,12 @@ class RequestHooks:
     def on_outputs(self, batch: Any, rows: Mapping[int, InFlight]) -> None:
         """These rows of an output batch are in the journal, and are about to be delivered."""
 
+    def on_lent_output(self, message: Any, rows: Mapping[int, InFlight]) -> None:
+        """An output of requests that are `InFlight.is_lent`. The hook journals it, and closes those that have ended.
+
+        ``rows``: by their place in the output batch ``message``. Any other message has the one row 0.
+        """
+
     def on_unjournaled_output(self, wire_rid: str, message: Any, row: int | None) -> None:
         """An output of no live attempt: of a fenced one, or of a request that a feature has sent by itself.
 

@@ -200,7 +200,7 @@ class Rebalancer:
             attempt = request.entry.attempt
             if attempt is None or not request.delivered_tokens:
                 continue
-            if not request.entry.had_token or self._groups.channels[attempt.group].awaits_output(attempt.wire_rid):
+            if not request.entry.had_token or self._groups.channel(attempt.group).awaits_output(attempt.wire_rid):
                 yield request, attempt.group
 
     def _queues(self) -> dict[int, list[Queued]]:
@@ -269,7 +269,7 @@ class Rebalancer:
     def _reserve_for_streams(self) -> None:
         self._reservations.reset(self._groups.router.groups.values())
         for request, group in self._waiting_streams():
-            if not (channel := self._groups.channels[group]).reports_progress:
+            if not (channel := self._groups.channel(group)).reports_progress:
                 self._reservations.stream_waits(channel.lifecycle, request.priority)
 
     def _reserve_for_priority(self, waiting: list[Queued]) -> None:

@@ -50,6 +50,8 @@ class RequestRouter:
         self._is_prefill = is_prefill
         self._random = rng or Random()
         self._loads: dict[int, GroupLoad] = {}
+        #: those of borrowed groups, which never count as serving (`core.borrowing`)
+        self._borrowed: dict[int, GroupLoad] = {}
         self._turn = -1
         self.traffic = Traffic()
         #: `Traffic.turnovers` when the groups' turnovers last decayed
@@ -68,10 +70,13 @@ class RequestRouter:
 
     def load_of(self, group: int) -> GroupLoad:
         """Of a group that was added, whether or not it gets new requests."""
-        return self._loads[group]
+        return self._loads.get(group) or self._borrowed[group]
+
+    def _find(self, group: int) -> GroupLoad | None:
+        return self._loads.get(group) or self._borrowed.get(group)
 
     def requests_on(self, group: int) -> int:
-        return self._loads[group].requests if group in self._loads else 0
+        return 0 if (load := self._find(group)) is None else load.requests
 
     def any_serves(self, weights: WeightsName | None = None) -> bool:
         return any(self._serving(weights))
@@ -84,8 +89,9 @@ class RequestRouter:
                 yield group, load
 
     def add(self, lifecycle: GroupLifecycle, capacity_tokens: int, places: int = 0, adapter_slots: int = 0) -> None:
-        assert lifecycle.group not in self._loads, f"{lifecycle} is added twice"
-        load = self._loads[lifecycle.group] = GroupLoad(lifecycle, capacity_tokens, places, adapter_slots=adapter_slots)
+        loads = self._borrowed if lifecycle.known.is_borrowed else self._loads
+        assert lifecycle.group not in loads, f"{lifecycle} is added twice"
+        load = loads[lifecycle.group] = GroupLoad(lifecycle, capacity_tokens, places, adapter_slots=adapter_slots)
         load.speed = self.speeds[lifecycle.hardware]
         load.stored = lifecycle.known.stored
         load.hash_seed = int.from_bytes(hashlib.sha256(lifecycle.known.key.encode()).digest()[:8])
@@ -93,7 +99,8 @@ class RequestRouter:
             load.lifecycle.prompts.capacity_tokens = load.stored.capacity_tokens = capacity_tokens
 
     def remove(self, group: int) -> None:
-        del self._loads[group]
+        loads = self._borrowed if group in self._borrowed else self._loads
+        del loads[group]
 
     def with_weights(self, weights: WeightsName) -> dict[int, GroupLoad]:
         """All serving groups have the same weights, except during a rolling update (`weights.rolling_plan`)."""
@@ -148,7 +155,7 @@ class RequestRouter:
 
     def started(self, group: int, demand: Demand, replicated_to: int | None = None) -> float:
         """Count a request that is sent to a group. Returns the tokens that it has to prefill there, by estimate."""
-        load = self._loads[group]
+        load = self.load_of(group)
         tokens = prefill_tokens(demand, load, load.lifecycle.prompts.matched(demand.blocks))
         load.add(demand.tokens, demand.adapter)
         load.lifecycle.needs_speed_trial = False
@@ -159,15 +166,15 @@ class RequestRouter:
             self.traffic.ttft_s.add(load.prefills_end_at - now)
             self.traffic.decode_s.add(self.traffic.output_tokens.value * load.speed.step_s)
             self.remember(load, demand.blocks)
-        if replicated_to in self._loads:
-            self._loads[replicated_to].stored.remember(demand.blocks)
+        if replicated_to is not None and (holder := self._find(replicated_to)) is not None:
+            holder.stored.remember(demand.blocks)
         return tokens
 
     def remember(self, load: GroupLoad, blocks: Sequence[int]) -> None:
         """Note that a group caches a prompt, and evicts others for it."""
         replaced_share = load.lifecycle.prompts.remember(blocks) / (load.capacity_tokens or ASSUMED_CAPACITY_TOKENS)
         load.turnover += replaced_share
-        self.traffic.turnovers += replaced_share / len(self._loads)
+        self.traffic.turnovers += replaced_share / max(1, len(self._loads))
         if self.traffic.turnovers - self._decayed_at >= TURNOVER_STEP:
             decay = math.exp(self._decayed_at - self.traffic.turnovers)
             self._decayed_at = self.traffic.turnovers
@@ -185,7 +192,7 @@ class RequestRouter:
     ) -> None:
         """The request has left the group, with ``unused_tokens`` of its prefill not done.
         Nothing is counted if the group is gone, or has come back as another epoch."""
-        load = self._loads.get(group)
+        load = self._find(group)
         if load is None or load.lifecycle.epoch != epoch:
             return
         load.requests -= 1

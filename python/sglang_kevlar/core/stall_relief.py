@@ -7,7 +7,7 @@ The stall may end by itself, and one of the requests may have caused it. So thes
 * Each group gets less prefill time than the stall has lasted.
 * A group that has been quiet itself takes nothing, because it may pause for the same reason.
 
-A full group takes requests too. Streams are first in its queue, as after a crash.
+A full group takes requests too, unless it is borrowed. Streams are first in its queue, as after a crash.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class StallRelief:
         """Copies, to which a plan adds its requests."""
         return {
             group: copy.copy(load)
-            for group, load in self._dispatcher.groups.router.groups.items()
+            for group, load in self._dispatcher.groups.takers().items()
             if not load.lifecycle.suspicions and load.lifecycle.watch.quiet.recent_s(now) < QUIET_SHARE * stalled_s
         }
 
@@ -101,6 +101,7 @@ class StallRelief:
         eligibility = self._dispatcher.eligibility
         able = eligibility.supporting(request, eligibility.candidates_in_role(request))
         loads = [load for group, load in healthy.items() if group in able and self._keeps_weights(request, load)]
+        loads = [load for load in loads if not load.lifecycle.known.is_borrowed or _has_capacity(load, request)]
         target = next(self._dispatcher.ranking(request, Cause.FAILOVER, loads), None)
         if target is None or stalled_s < self._patience_s(request, target):
             return None
@@ -113,7 +114,7 @@ class StallRelief:
 
     def _patience_s(self, request: InFlight, target: GroupLoad) -> float:
         """How long the stall has to last before the request moves to ``target``."""
-        match self._resume_kind(request, self._dispatcher.groups.channels[target.lifecycle.group]):
+        match self._resume_kind(request, self._dispatcher.groups.channel(target.lifecycle.group)):
             case ResumeKind.EXACT:
                 return 0.0
             case ResumeKind.APPROXIMATE:
@@ -149,6 +150,10 @@ class StallRelief:
 
 def _would_queue(request: InFlight, target: GroupLoad) -> bool:
     return target.is_full or not target.can_run(request.entry.reserved_tokens, request.adapter)
+
+
+def _has_capacity(load: GroupLoad, request: InFlight) -> bool:
+    return load.can_run(request.entry.reserved_tokens, request.adapter)
 
 
 def _reported_stall(lifecycle: GroupLifecycle, now: float) -> Stall:

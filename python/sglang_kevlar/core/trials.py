@@ -66,6 +66,10 @@ class SuspectTrials:
         return rid in self._held
 
     @property
+    def is_trying(self) -> bool:
+        return self._trial is not None
+
+    @property
     def isolated_group(self) -> int | None:
         """The group on which a suspect is being tried alone."""
         if self._trial is None or not self._trial.is_isolated:

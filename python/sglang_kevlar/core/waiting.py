@@ -112,7 +112,8 @@ class WaitingRequests:
     def _queue_key(self, rid: str) -> Hashable:
         request = self._in_flight[rid]
         entry = request.entry
-        return entry.weights, entry.needed_weights_id, self._eligibility.size_class(request), self._trials.standing(rid)
+        size_class, lenders = self._eligibility.size_class(request), self._groups.borrowing.queue_key(request)
+        return entry.weights, entry.needed_weights_id, size_class, lenders, self._trials.standing(rid)
 
     # ---- which request may go ------------------------------------------------------------------------------------
 
@@ -144,7 +145,7 @@ class WaitingRequests:
         def may_be_isolated(rid: str) -> bool:
             return self._trials.standing(rid) is Standing.NEEDS_ISOLATION and may_go(rid)
 
-        while self._groups.router.any_serves():
+        while self._groups.router.any_serves() or self._groups.borrowed:
             # A group that has just started is empty, so that a trial alone on it disturbs no running request.
             held = (self.queue.first(may_be_isolated) if len(self._trials) else None) or self.queue.first(may_go)
             if held is None:

@@ -71,15 +71,19 @@ class OutputProcessor:
         if isinstance(message, BatchStrOutput | BatchTokenIDOutput | BatchEmbeddingOutput):
             await self._deliver(channel, message)
         elif isinstance(message, AbortReq):
-            if (request := self._dispatcher.find(message.rid or "", channel)) is not None:
-                self._on_aborted(channel, request, message)
-            else:
+            if (request := self._dispatcher.find(message.rid or "", channel)) is None:
                 self._on_unjournaled(message.rid or "", message, None)
+            elif request.is_lent:
+                self._on_lent(message, {0: request})
+            else:
+                self._on_aborted(channel, request, message)
         elif isinstance(message, StartedReqOutput):
             if (request := self._dispatcher.find(message.rid or "", channel)) is not None:
                 request.recomputed_now, request.begun_at = message.recomputed_tokens, clock.monotonic()
                 is_handed_off = request.cause is Cause.HANDOFF
                 self._journal.mark_started(request.entry, 0 if is_handed_off else message.recomputed_tokens)
+                if request.is_lent:
+                    self._on_lent(message, {0: request})
         elif not any(hook.on_message(channel, message) for hook in self._hooks):
             self._clients.control_reply(channel.group, channel.epoch, message)
 
@@ -97,6 +101,7 @@ class OutputProcessor:
         """Journal a batch, and deliver the rows that count. One request's exception does not affect the others."""
         #: the rows that go through SGLang's endpoints
         rows: dict[int, SglangRequest] = {}
+        lent: dict[int, SglangRequest] = {}
         begun: list[SglangRequest] = []
         #: ends the requests that failed, after the others have their outputs
         failures: list[Callable[[], None]] = []
@@ -121,6 +126,8 @@ class OutputProcessor:
                     and writer.write(batch.output_strs[i], outputs_api.tokens(batch, i), len(entry.delivered), now)
                 ):
                     written += 1
+                elif request.is_lent:
+                    lent[i] = request
                 elif is_refused_resume(entry, reason):
                     failures.append(partial(self._refuse, channel, request, reason))
                 elif not self._retry_if_failed(channel, request, batch, i):
@@ -133,7 +140,9 @@ class OutputProcessor:
                 failures.append(partial(self._refuse_mismatch, request))
             except Exception as error:
                 failures.append(partial(self._dispatcher.fail, entry.rid, error))
-        if written < len(batch.rids):
+        if lent:
+            self._on_lent(batch, lent)
+        if written + len(lent) < len(batch.rids):
             for hook in self._hooks:
                 hook.on_outputs(batch, rows)
             await self._clients.deliver(batch)
@@ -150,6 +159,10 @@ class OutputProcessor:
         for request in begun:
             for hook in self._hooks:
                 hook.on_first_output(request)
+
+    def _on_lent(self, message: Any, rows: dict[int, SglangRequest]) -> None:
+        for hook in self._hooks:
+            hook.on_lent_output(message, rows)
 
     def _on_unjournaled(self, wire_rid: str, message: Any, row: int | None) -> None:
         for hook in self._hooks:

@@ -62,7 +62,7 @@ NOT_CARRIED = {
     """,
     "only relayed requests have it, which are never taken over": """
         Entry: has_begun
-        SglangRequest: is_relayed
+        SglangRequest: is_relayed is_lent
     """,
 }
 
