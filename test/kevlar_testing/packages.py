@@ -2,4 +2,4 @@
 
 from __future__ import annotations
 
-FEATURES = ["kv", "weights", "cluster", "streams", "integrity", "router", "rank_reuse", "devices"]
+FEATURES = ["kv", "weights", "cluster", "siblings", "streams", "integrity", "router", "rank_reuse", "devices"]

@@ -60,6 +60,16 @@ def usable_peers(value: str) -> str | None:
     return None
 
 
+def sibling_addresses(text: str) -> list[str]:
+    """Each HOST:PORT of --siblings."""
+    return [each.strip() for each in text.split(",") if each.strip()]
+
+
+def usable_siblings(value: str) -> str | None:
+    problems = map(usable_address, sibling_addresses(value) or [value])
+    return next(filter(None, problems), None)
+
+
 def usable_address(value: str) -> str | None:
     try:
         address(value)

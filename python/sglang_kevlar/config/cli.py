@@ -16,7 +16,7 @@ from typing import Any, Literal, NoReturn, get_args, get_origin
 import msgspec
 
 from sglang_kevlar.config import address_flags, command_help, drop_in
-from sglang_kevlar.config.flag_table import FLAGS, KEY_ENVIRONMENT, fleet_from_environment
+from sglang_kevlar.config.flag_table import FLAGS, KEY_ENVIRONMENT, fleet_from_environment, siblings_from_environment
 from sglang_kevlar.config.plan import KevlarArgs
 
 GROUP_TITLE = "SGLang-Kevlar"
@@ -222,6 +222,10 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[Kevlar
         _warn_of_dropped_flags(ours)
         exec_stock_server(theirs)
     values |= {name: tuple(value) for name, value in values.items() if isinstance(value, list)}
+    try:
+        values["siblings"] = siblings_from_environment() if values.get("siblings") is None else values["siblings"]
+    except ValueError as error:
+        parser.error(str(error))
     args = KevlarArgs(**values)
     if "worker_groups" in left_open([*in_file, *argv]):
         args = msgspec.structs.replace(args, worker_groups=max(args.worker_groups, args.standby_groups + 1))

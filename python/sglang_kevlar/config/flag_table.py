@@ -26,6 +26,8 @@ ADMIN_KEY_ENVIRONMENT = "SGLANG_KEVLAR_ADMIN_API_KEY"
 NO_SLOW_DETECTION_ENVIRONMENT = "SGLANG_KEVLAR_DISABLE_SLOW_DETECTION"
 #: Environment variable that gives the value of --fleet, if the flag is not given.
 FLEET_ENVIRONMENT = "SGLANG_KEVLAR_FLEET"
+#: Environment variable that gives the value of --siblings, if the flag is not given.
+SIBLINGS_ENVIRONMENT = "SGLANG_KEVLAR_SIBLINGS"
 #: Without --drain-timeout, a drain ends once no response has made progress for so many seconds.
 DEFAULT_DRAIN_TIMEOUT_S = 60.0
 
@@ -118,6 +120,14 @@ def fleet_from_environment() -> bool:
     if value in ("", "off", "0", "false", "no"):
         return False
     raise ValueError(f"environment variable {FLEET_ENVIRONMENT}: must be on or off, got {text!r}")
+
+
+def siblings_from_environment() -> str | None:
+    """Raises ValueError for an invalid value."""
+    value = os.environ.get(SIBLINGS_ENVIRONMENT, "").strip().strip("\"'")
+    if value and (problem := address_flags.usable_siblings(value)):
+        raise ValueError(f"environment variable {SIBLINGS_ENVIRONMENT}: {problem}")
+    return value or None
 
 
 def url(text: str) -> str:
@@ -252,6 +262,24 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             f"{FLEET_ENVIRONMENT}, else off, or on if SGLANG_KEVLAR_REPLACE=auto started this server."
         ),
     ] = None
+    # See `siblings`.
+    siblings: Annotated[
+        str | None,
+        Flag(
+            "HTTP addresses of identical servers, usually one headless Service; they may include this one. While this "
+            "server has no healthy worker group, its requests run on theirs. Implies --fleet on. Default: the value of "
+            f"{SIBLINGS_ENVIRONMENT}.",
+            address_flags.usable_siblings,
+            metavar="HOST:PORT[,...]",
+        ),
+    ] = None
+    sibling_kv: Annotated[
+        Literal["on", "off"],
+        Flag(
+            "on: with --siblings and a cluster key, the KV cache is replicated to a sibling over the network. off: it "
+            "stays on this server, and a sibling recomputes the context of each request that it takes."
+        ),
+    ] = "on"
     max_redirects: Annotated[
         int,
         Flag(
@@ -957,7 +985,12 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def may_have_partner(self) -> bool:
         """Whether a group of this launch may find another group to replicate its KV cache to."""
-        return self.worker_groups > 1 or self.advertise is not None
+        return self.worker_groups > 1 or self.advertise is not None or self.sends_kv_to_siblings
+
+    @property
+    def sends_kv_to_siblings(self) -> bool:
+        """The preparation sets --sibling-kv off where there is no cluster key."""
+        return self.siblings is not None and self.sibling_kv == "on"
 
     @property
     def only_routes(self) -> bool:
@@ -972,7 +1005,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def in_fleet(self) -> bool:
         """Whether other servers behind the same router can take this server's requests. Never true of a router."""
-        is_told_so = fleet_from_environment() if self.fleet is None else self.fleet == "on"
+        is_implied = self.fleet is None and (self.siblings is not None or fleet_from_environment())
+        is_told_so = self.fleet == "on" or is_implied
         return is_told_so and not self.only_routes
 
     @property

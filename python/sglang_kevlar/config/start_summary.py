@@ -56,6 +56,8 @@ def _failover_clause(kevlar: KevlarArgs, makes_next: bool) -> str:
         return f"requests go to {joined}, and {waiting} for such a group"
     if kevlar.worker_groups == 1 and kevlar.listen is not None:
         return f"if it fails, its requests resume on {joined}, or {waiting} for a group"
+    if kevlar.worker_groups == 1 and kevlar.siblings is not None:
+        return f"if it fails, its requests resume on siblings, or {waiting} for it to restart"
     if kevlar.worker_groups == 1 and not kevlar.worker_urls:
         if makes_next:
             return "if it fails, its requests resume on its warm standby"

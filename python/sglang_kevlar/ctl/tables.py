@@ -27,6 +27,7 @@ def format_groups(status: Json) -> str:
     if len({group.get("version") for group in status["groups"]} - {None, ""}) > 1:
         lines += ["", "groups run different versions: " + ", ".join(_version(group) for group in status["groups"])]
     lines += _commits_and_replaced_weights(status)
+    lines += _siblings(status.get("siblings"))
     if coverage := status.get("relay_resume"):
         lines += ["", _relay_resume(coverage)]
     if (update := status.get("weights")) is not None:
@@ -49,6 +50,25 @@ def format_groups(status: Json) -> str:
 def _waiting(status: Json) -> str:
     reasons = ", ".join(f"{_cell(reason)}: {_cell(count)}" for reason, count in status.get("waiting", {}).items())
     return f"{_cell(status.get('held', 0))} requests waiting" + (f" ({reasons})" if reasons else "")
+
+
+def _siblings(siblings: Json | None) -> list[str]:
+    if not siblings:
+        return []
+    lent = {row["name"]: row["requests"] for row in siblings["lends_to"]}
+    rows = []
+    for row in siblings["borrows_from"]:
+        counts = [row["requests"], lent.pop(row["name"], None)]
+        state = row["reason"] or ("lends, and holds this server's KV" if row["holds_kv"] else "lends")
+        rows.append([_cell(row["name"], 80), _cell(row["address"], 60), *map(_cell, counts), _cell(state, 400)])
+    rows += ([_cell(name, 80), "-", "-", _cell(requests), "only borrows"] for name, requests in lent.items())
+    rows += (["-", _cell(row["address"], 60), "-", "-", _cell(row["reason"], 400)] for row in siblings["unused"])
+    head = ["SIBLING", "ADDRESS", "BORROWED", "LENT", "STATE"]
+    lines = [_table(head, rows) if rows else f"no siblings: --siblings lists {_cell(siblings['listed'])} addresses"]
+    for verb in ("borrowing", "lending"):
+        if reason := siblings[f"why_not_{verb}"]:
+            lines.append(f"this server is not {verb}: {_cell(reason, 200)}")
+    return ["", *lines]
 
 
 def _batch_limit(limit: Json) -> str:

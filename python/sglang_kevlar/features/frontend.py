@@ -51,6 +51,10 @@ def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
         if args.worker_urls or args.only_routes:
             assert integrity is not None, "the router compares its workers through the integrity package"
             found.append(RouterPlugin(plan, paths, integrity))
+    if args.siblings is not None:
+        from sglang_kevlar.siblings.server_plugin import SiblingsPlugin
+
+        found.append(SiblingsPlugin(plan, paths, weights))
     if is_installed("devices") and not args.only_routes:
         from sglang_kevlar.devices.server_plugin import DevicesPlugin
 

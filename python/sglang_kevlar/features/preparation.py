@@ -26,7 +26,8 @@ _FLAGS = {
         "shadow_audit",
     ),
     "weights": ("published_weights", "trainer_members", "keep_kv", "next_epoch"),
-    "cluster": ("listen", "advertise"),
+    "cluster": ("listen", "advertise", "siblings"),
+    "siblings": ("siblings",),
     "streams": ("peers", "stream_retention", "stream_memory"),
     "integrity": ("audit_share", "on_corruption", "audit_workers"),
     "router": ("worker_urls", "service_discovery", "ca_cert_paths", "client_cert_path"),
@@ -61,6 +62,10 @@ def plugins() -> list[PreparationPlugin]:
         from sglang_kevlar.cluster.preparation import ClusterPreparation
 
         found.append(ClusterPreparation())
+    if is_installed("siblings") and is_installed("cluster"):  # after kv, which plans the stores
+        from sglang_kevlar.siblings.preparation import SiblingsPreparation
+
+        found.append(SiblingsPreparation())
     if is_installed("router"):
         from sglang_kevlar.router.token_mode.startup.preparation import RouterPreparation
 

@@ -10,7 +10,7 @@ import json
 import logging
 import statistics
 import time
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -57,6 +57,8 @@ class _Failover:
     #: requests that ended before they had resumed, because their client disconnected or aborted them
     aborted: int = 0
     refused: list[str] = field(default_factory=list)
+    #: how many requests have resumed on each sibling, by its name
+    borrowed: Counter[str] = field(default_factory=Counter)
     #: the stall of each resumed request in seconds; emptied when the line is written
     stalls: list[float] = field(default_factory=list)
     stall_max: float = 0.0
@@ -94,6 +96,7 @@ class _Failover:
             "stall_ms": self.stall(),
             "held": self.held,
             "aborted": self.aborted,
+            **({"borrowed": dict(self.borrowed)} if self.borrowed else {}),
         }
 
     def status(self) -> dict[str, Any]:
@@ -134,6 +137,8 @@ class FailoverEvents:
         self._failover_of: dict[str, int] = {}
         #: for each pending request, the group and epoch to which it was sent
         self._sent_to: dict[str, tuple[int, int]] = {}
+        #: for each pending request that was sent to a sibling, the sibling's name
+        self._sibling_of: dict[str, str] = {}
         self._held_since: dict[str, float] = {}
         #: by `WaitReason`: how many requests wait, and when that is logged next
         self._waiting: Mapping[str, int] = {}
@@ -177,6 +182,7 @@ class FailoverEvents:
             record.redirected += 1
             self._metrics.redirect(record.group)
         self._sent_to[rid] = (group, epoch)
+        self._sibling_of.pop(rid, None)
         log_event(
             logging.INFO,
             event="redirect",
@@ -187,6 +193,12 @@ class FailoverEvents:
             epoch=epoch,
             delivered_tokens=delivered_tokens,
         )
+
+    def borrowed(self, rid: str, sibling: str) -> None:
+        """A request is sent to the replica of a sibling. For one that has lost its group, this follows `redirected`."""
+        self._metrics.borrowed()
+        if rid in self._sent_to:
+            self._sibling_of[rid] = sibling
 
     def moved(self, rid: str, *, from_group: int, group: int, epoch: int) -> None:
         """A request that was queued on ``from_group`` was sent to a group with capacity."""
@@ -235,6 +247,8 @@ class FailoverEvents:
         stall_s = max(0.0, clock.monotonic() - stalled_at - late)
         record.resumed(stall_s)
         self._metrics.resumed(stall_s, recomputed_tokens, restored_tokens)
+        if rid in self._sibling_of:
+            record.borrowed[self._sibling_of[rid]] += 1
         sent_to = self._sent_to.get(rid)
         self._settle(rid)
         if sent_to is None:
@@ -301,6 +315,7 @@ class FailoverEvents:
         return None if number is None else self._history[number]
 
     def _settle(self, rid: str) -> None:
+        self._sibling_of.pop(rid, None)
         number = self._failover_of.pop(rid, None)
         if number is None:
             return

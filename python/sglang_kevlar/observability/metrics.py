@@ -118,6 +118,12 @@ class NoMetrics:
     def approximate(self) -> None:
         """A request has resumed, but its response may differ from a failure-free one."""
 
+    def borrowed(self) -> None:
+        """A request was sent to a sibling's replica."""
+
+    def siblings(self, borrowed: Mapping[str, int], lent: Mapping[str, int]) -> None:
+        """By sibling: the requests of this server that it runs now, and its requests that run here."""
+
     def hand_off(self, group: int, pause_s: float, recomputed_tokens: int) -> None:
         """A request has its first token from a decode group, after a handoff from the prefill group ``group``."""
 
@@ -213,6 +219,12 @@ class PrometheusMetrics(NoMetrics):
             "queue_moves_total", "Requests moved from the queue of a full worker group.", ("group",)
         )
         self._approximate = counter("approximate_answers_total", "Migrated requests whose output may have changed.")
+        self._borrowed = counter("borrowed_requests_total", "Times that a request was sent to a sibling's replica.")
+        self._lenders = gauge("siblings_available", "Siblings that lend this server a replica.", mode="livemax")
+        of_siblings = "Requests that run on a sibling (borrowed), or run here for one (lent)."
+        self._of_siblings = gauge("sibling_requests", of_siblings, ("direction", "sibling"), "livesum")
+        #: the labels of that gauge whose value is not 0
+        self._busy_siblings: set[tuple[str, str]] = set()
         self._recomputed = counter("recomputed_tokens_total", "Tokens recomputed for migrated requests.")
         self._restored = counter("restored_tokens_total", "Tokens of migrated requests whose KV cache was reused.")
         self._hand_overs = counter(
@@ -363,6 +375,17 @@ class PrometheusMetrics(NoMetrics):
     def approximate(self) -> None:
         self._approximate.inc()
 
+    def borrowed(self) -> None:
+        self._borrowed.inc()
+
+    def siblings(self, borrowed: Mapping[str, int], lent: Mapping[str, int]) -> None:
+        self._lenders.set(len(borrowed))
+        counts = {("borrowed", name): count for name, count in borrowed.items() if count}
+        counts |= {("lent", name): count for name, count in lent.items() if count}
+        for labels in self._busy_siblings | counts.keys():
+            self._of_siblings.labels(*labels).set(counts.get(labels, 0))
+        self._busy_siblings = {*counts}
+
     def hand_off(self, group: int, pause_s: float, recomputed_tokens: int) -> None:
         self._hand_overs.labels(group).inc()
         self._hand_over_pause.observe(pause_s)
@@ -421,6 +444,8 @@ class PrometheusMetrics(NoMetrics):
         for metric in metrics:
             if shown is not None:
                 metric.samples = [one for one in metric.samples if _group_of(metric.name, one.labels) in shown]
+            if metric.name == "sglang_kevlar_sibling_requests":  # every rollout brings new names
+                metric.samples = [sample for sample in metric.samples if sample.value]
             if metric.name == "sglang:num_queue_reqs":
                 # Some gateways read only one series of this gauge, so a frontend's is shown only while it has requests.
                 metric.samples = [

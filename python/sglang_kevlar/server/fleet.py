@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+#: While siblings lend their replicas, a request waits this long for capacity there before it is given back.
+SIBLING_WAIT_S = 1.0
 #: After this long kubelet has sent each of its probes, so the log can say what is wrong with them before a crash does.
 PROBES_KNOWN_AFTER_S = 600.0
 
@@ -146,14 +148,19 @@ class _GiveBack(RequestHooks):
         self._endings = PerIterationLimiter(ABORTS_PER_ITERATION)
 
     async def poll(self) -> None:
-        if not self._outage.gives_back(clock.monotonic()):
+        now, borrowing = clock.monotonic(), self._failover.groups.borrowing
+        if not self._outage.gives_back(now):
             return
         held = [self._dispatcher.in_flight[each.rid] for each in self._dispatcher.waiting]
         # A batch is retried as a whole, so one suspect keeps all of it here.
-        with_suspect = {id(each.outcome) for each in held if stays_as_suspect(self._dispatcher.judge.standing(each))}
+        with_suspect = {id(each.outcome) for each in held if self._is_suspect(each)}
+        has_lender = borrowing.may_lend_new_requests()
         for request in held:
-            if _can_be_retried(request.outcome) and id(request.outcome) not in with_suspect:
+            is_due = not has_lender or now - request.waits_since >= SIBLING_WAIT_S
+            if is_due and _can_be_retried(request.outcome) and id(request.outcome) not in with_suspect:
                 self._endings.enter(partial(self._refuse_if_held, request))
+        if has_lender:
+            return  # requests are being prepared for a sibling, or wait for those that run there
         # These wait for a slot of --max-concurrent-requests or for --media-memory, which the streams may keep.
         self._failover.slots.refuse_waiting(GIVEN_BACK)
         unsubmitted = middleware.fail_unstarted_responses(
@@ -161,6 +168,10 @@ class _GiveBack(RequestHooks):
         )
         for _ in range(unsubmitted):
             self._failover.metrics.refused(GIVEN_BACK.kind)
+
+    def _is_suspect(self, request: SglangRequest) -> bool:
+        standing = self._dispatcher.judge.standing(request)
+        return stays_as_suspect(standing) or self._failover.groups.borrowing.is_suspect(request)
 
     def _refuse_if_held(self, request: SglangRequest) -> None:
         if request.entry.attempt is None:

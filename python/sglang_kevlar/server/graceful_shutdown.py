@@ -41,6 +41,10 @@ def refuse_during_shutdown(ending: bool, outcome: RequestOutcome | None) -> None
     raise InvalidRequestError(SHUTTING_DOWN.message)
 
 
+def _shutting_down(cause: str) -> Failure:
+    return Failure(503, f"this server is shutting down: {cause}", "shutdown", RETRY_AFTER_S)
+
+
 class FailedStarts:
     """Notices when a shutdown waits in vain: a start has failed since it began, and no group is ready."""
 
@@ -92,7 +96,8 @@ class GracefulShutdown:
         """Return once all requests have finished. Those that exceed the drain timeout fail with an error that says so.
 
         ``is_cut``: whether the operator or the launcher has ended the drain, which has the same effect. Without a drain
-        timeout, so has a failed start while no group is ready. In a fleet, so has an outage of a few seconds.
+        timeout, so has a failed start while no group is ready. In a fleet, so has an outage of a few seconds. Requests
+        that run on siblings outlast all of these, except the operator's order.
         """
         failed_starts = FailedStarts(self.lifecycles if self.seconds is None else tuple)
         outage = ReplicaOutage()
@@ -102,9 +107,9 @@ class GracefulShutdown:
             nonlocal cause
             if is_cut():
                 cause = "" if self.paths is None else Stage.CUT.cause(self.paths)
-                return True
+                return not cause or not self._spares_borrowed(cause)
             cause = failed_starts.poll() or self._why_not_wait_for_restart(outage)
-            return bool(cause)
+            return bool(cause) and not self._spares_borrowed(cause)
 
         for plugin in self.plugins:
             plugin.begin_drain()
@@ -113,7 +118,7 @@ class GracefulShutdown:
             relayed.refuse(SHUTTING_DOWN)
         if not await self._ended_before(DrainDeadline(self.seconds, self.paths), must_end):
             if cause:
-                self.failure = Failure(503, f"this server is shutting down: {cause}", "shutdown", RETRY_AFTER_S)
+                self.failure = _shutting_down(cause)
                 logger.error("Failing the remaining requests: %s", cause)
             await self._cut(self.failure if cause else self._unfinished(is_cut()))
             await self._ended_before(DrainDeadline(FINAL_RESPONSES_TIMEOUT_S / 2))
@@ -128,6 +133,14 @@ class GracefulShutdown:
         """
         for plugin in self.plugins:
             plugin.on_stopped()
+
+    def _spares_borrowed(self, cause: str) -> bool:
+        """If siblings run some requests, fail only those that wait here. Returns whether they do."""
+        if not self.failover.groups.count_borrowed():
+            return False
+        if len(self.failover.dispatcher.waiting):
+            self.failover.spawn(self.failover.refuse_running(lambda each: each.attempt is None, _shutting_down(cause)))
+        return True
 
     def _why_not_wait_for_restart(self, outage: ReplicaOutage) -> str:
         if not self.in_fleet:

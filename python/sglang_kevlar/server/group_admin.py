@@ -49,6 +49,7 @@ class GroupAdmin:
             "published": None,
             "kept": None,
             "frontends": [],
+            "siblings": None,
             "failovers": self._events.history(),
             "standstills": self._stalls.status(),
             "mode": None,

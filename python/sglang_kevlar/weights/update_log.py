@@ -263,6 +263,12 @@ class UpdateLog:
         return self._changes.content == AT_START and not self.replay()
 
     @property
+    def is_lasting(self) -> bool:
+        """Whether anything but a pause or a release of memory sets the groups apart from the command line."""
+        now = self._changes
+        return now.content != AT_START or any(each not in (now.pause, now.released) for each in self.replay())
+
+    @property
     def not_replayable(self) -> str | None:
         """Why the weights cannot be replayed, so that a new group must copy them from a peer. None if they can."""
         return self._changes.not_replayable

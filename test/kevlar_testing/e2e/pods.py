@@ -29,10 +29,13 @@ _FLAGS = ("--served-model-name", MODEL_NAME, "--sleep-on-idle")
 class KevlarPod:
     """As on a GPU, it has no warm standby, so a restart loads the weights."""
 
-    def __init__(self, model: Path, folder: Path, *flags: str, env: Mapping[str, str] = {}) -> None:
+    def __init__(
+        self, model: Path, folder: Path, *flags: str, env: Mapping[str, str] = {}, port: int | None = None
+    ) -> None:
         self.faults = BatchFaults(folder)
         flags = (*_FLAGS, "--fleet", "on", "--next-epoch", "off", *flags)
-        self.server = Server(model, folder / "log", *flags, groups=1, env={**self.faults.environment, **env})
+        environment = {**self.faults.environment, **env}
+        self.server = Server(model, folder / "log", *flags, groups=1, env=environment, port=port)
         self.url = self.server.url
 
     def wait_ready(self) -> None:
@@ -88,6 +91,33 @@ def running_pods(
         for pod in pods:
             pod.wait_ready()
         yield pods
+
+
+@contextlib.contextmanager
+def running_siblings(
+    count: int, model: Path, folder: Path, *flags: str, env: Mapping[str, str] = {}
+) -> Iterator[list[KevlarPod]]:
+    """Pods that all lend to each other when the block begins."""
+    ports = [free_port() for _ in range(count)]
+    environment = {"SGLANG_KEVLAR_SIBLINGS": ",".join(f"127.0.0.1:{port}" for port in ports), **env}
+    with contextlib.ExitStack() as stack:
+        pods = []
+        for number, port in enumerate(ports):
+            pods.append(KevlarPod(model, folder / f"pod{number}", *flags, env=environment, port=port))
+            stack.callback(pods[-1].stop)
+        wait_for_siblings(pods)
+        yield pods
+
+
+def wait_for_siblings(pods: Sequence[KevlarPod]) -> None:
+    for pod in pods:
+        pod.wait_ready()
+    for pod in pods:
+        pod.server.wait(lambda status: len(lenders_in(status)) == min(len(pods) - 1, 4), "siblings that lend", 60)
+
+
+def lenders_in(status: dict) -> list[dict]:
+    return [row for row in status["siblings"]["borrows_from"] if row["reason"] is None]
 
 
 @contextlib.contextmanager

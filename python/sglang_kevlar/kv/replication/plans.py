@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
@@ -41,10 +41,15 @@ class ShadowPlans:
         #: Random, because a new frontend does not know of earlier flushes.
         self._last_flush = secrets.token_hex(8)
 
-    def news(self, channels: Iterable[Channel], draining: Collection[int]) -> list[tuple[Channel, ShadowPlanReq]]:
+    def news(
+        self,
+        channels: Iterable[Channel],
+        draining: Collection[int],
+        borrowed_holder: Callable[[Channel], Channel | None] = lambda own: None,
+    ) -> list[tuple[Channel, ShadowPlanReq]]:
         """The plans that have changed, with the channels to send them to.
 
-        ``channels`` are those of up-to-date groups.
+        ``channels`` are those of up-to-date groups. ``borrowed_holder``: see `Borrowing.kv_holder`.
         """
         if self.flushing:
             self._last_flush = secrets.token_hex(8)
@@ -63,12 +68,17 @@ class ShadowPlans:
             if channel.lifecycle.features_off.isdisjoint(("kv-replication", "kv-promotion"))
         }
         self.targets = partners(places, draining, self.targets)
+        holders = {group: up[target] for group, target in self.targets.items()}
+        for group in places.keys() - holders.keys():
+            if (holder := borrowed_holder(up[group])) is not None:
+                holders[group] = holder
+                self.targets[group] = holder.group
         wanted: dict[tuple[int, int], object] = {}
         news = []
         for group, channel in up.items():
             if not channel.assigns_shadow():
                 continue  # another frontend sends plans to this group
-            target = up.get(self.targets.get(group, -1))
+            target = holders.get(group)
             named = names[group] if channel.lifecycle.exact_weights else ""
             shadow_target = target and self._target(channel, target)
             plan = ShadowPlanReq(
@@ -130,5 +140,5 @@ class ReplicationHooks(RequestHooks):
         channels = [channel for channel in self._groups.channels.values() if channel.lifecycle.is_up_to_date]
         draining = {channel.group for channel in channels if channel.lifecycle.is_cordoned}
         self._plans.flushing = self._groups.flushing
-        for channel, plan in self._plans.news(channels, draining):
+        for channel, plan in self._plans.news(channels, draining, self._groups.borrowing.kv_holder):
             self._groups.send(channel, plan)

@@ -537,7 +537,9 @@ class Launcher:
         self._deadline = float("inf")
         before, self._drain_renewed_at = self._drain_renewed_at, Stage.DRAIN.renewed_at(self._paths)
         has_progressed = self._kevlar.drain_timeout is None and before != self._drain_renewed_at
-        if has_progressed and not (Stage.CUT.has_begun(self._paths) or Stage.STOP.has_begun(self._paths)):
+        # A launch that has given up names a cause, and lets the requests on its siblings finish.
+        is_cut_by_operator = Stage.CUT.has_begun(self._paths) and not Stage.CUT.cause(self._paths)
+        if has_progressed and not (is_cut_by_operator or Stage.STOP.has_begun(self._paths)):
             self._deadline = clock.monotonic() + self._drain_s + STOP_TIMEOUT_S
         elif self._ending is not None:
             log(f"{self._ending} did not exit in time, killed")

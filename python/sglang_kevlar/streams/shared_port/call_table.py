@@ -57,6 +57,7 @@ CALLS: dict[str, Signature] = {
     "undrain_group": Signature("manager", tuple[int, DrainOwner]),
     "end_for_operator": Signature("manager", tuple[int, int, DrainOwner]),
     "name_affected_requests": Signature("manager", tuple[int, float, int | None, str]),
+    "suspend_lending": Signature("manager", tuple[bool]),
     "catch_up": Signature("follower", tuple[Progress | None, bool], InUse),
     "refuse_old": Signature("follower", tuple[tuple[int, int] | None]),
     "hold": Signature("follower", tuple[bool], waits_for_requests=True),

@@ -74,8 +74,26 @@ def merge_status(own: Json, others: Iterable[Json]) -> Json:
         own[name] = next((each[name] for each in statuses if each.get(name)), [])
     # The minimum, so that monitoring notices the restart of any frontend.
     own["uptime_s"] = min(each["uptime_s"] for each in statuses)
+    own["siblings"] = _merge_siblings(statuses)
     own["failovers"] = _merge_failovers([each["failovers"] for each in statuses])
     return own
+
+
+def _merge_siblings(statuses: Sequence[Json]) -> Json | None:
+    """Each frontend has links of its own."""
+    if (own := statuses[0].get("siblings")) is None:
+        return None
+    return {**own, **{side: _merge_links(statuses, side) for side in ("borrows_from", "lends_to")}}
+
+
+def _merge_links(statuses: Sequence[Json], side: str) -> list[Json]:
+    merged: dict[str, Json] = {}
+    for row in (row for status in statuses for row in status["siblings"][side]):
+        first = merged.setdefault(row["name"], {**row, "requests": 0})
+        first["requests"] += row["requests"]
+        if row.get("holds_kv"):
+            first["holds_kv"] = True
+    return list(merged.values())
 
 
 def _add_up(statuses: Sequence[Json], field: str) -> dict[str, int]:
@@ -105,7 +123,9 @@ def _merge_failover(one: Json, other: Json) -> Json:
     first = min(one, other, key=lambda record: str(record["at"]))
     stalls = [record["stall_ms"] for record in (one, other) if record["stall_ms"] is not None]
     longest = {name: max(stall[name] for stall in stalls) for name in ("p50", "max")} if stalls else None
-    return {**first, **{name: one[name] + other[name] for name in _COUNTS}, "stall_ms": longest}
+    counts = {name: one[name] + other[name] for name in _COUNTS}
+    borrowed: Counter[str] = Counter(one.get("borrowed")) + Counter(other.get("borrowed"))
+    return {**first, **counts, "stall_ms": longest} | ({"borrowed": dict(borrowed)} if borrowed else {})
 
 
 def merge_history(own: Json, others: Iterable[Json]) -> Json:

@@ -1,0 +1,1 @@
+"""--siblings: identical servers lend each other their replicas. README.md has the design."""

@@ -1,0 +1,291 @@
+"""Decides which requests of a server without a healthy replica go to which sibling.
+
+Borrowing must not spread a failure. So these requests wait for their own replica, as they would without siblings:
+
+* a suspect that needs a trial, and any request that was on a sibling when that failed without an explanation;
+* the other requests of such a request's call, which is why one call uses only one sibling at a time;
+* new requests after a crash from load;
+* requests that a lender could not hand back, because they cannot resume.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from typing import Any
+
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.borrowing import Borrowing
+from sglang_kevlar.core.evidence import EpochId, Incident, Verdict
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_load import GroupLoad, Speed
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.in_flight import Call, InFlight
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.core.placement import Cause
+from sglang_kevlar.core.weights_name import may_be_same
+from sglang_kevlar.observability.rare_log import RareLog
+from sglang_kevlar.siblings.protocol import Marks, Need, Return
+from sglang_kevlar.siblings.source import Sibling, SiblingGroups
+
+logger = logging.getLogger(__name__)
+
+#: how long a sibling gets no request after it has returned one for lack of capacity
+FULL_BACKOFF_S = 1.0
+
+
+class Borrower(Borrowing, RequestHooks):
+    def __init__(
+        self,
+        failover: Failover[Any],
+        source: SiblingGroups,
+        refusal: Callable[[], str],
+        kv_holder: Callable[[Channel], Channel | None] = lambda own: None,
+        on_approximate: Callable[[InFlight, str], None] = lambda request, why: None,
+    ) -> None:
+        """
+        Args:
+            failover: has ``source`` among its groups. The caller adds this object to its hooks.
+            source: the siblings.
+            refusal: returns why this server borrows nothing now, or an empty string.
+            kv_holder: see `Borrowing.kv_holder`.
+            on_approximate: is told of a response that a lender has resumed only approximately.
+        """
+        self._failover = failover
+        self._groups = failover.groups
+        self._dispatcher = failover.dispatcher
+        self._judge = failover.dispatcher.judge
+        self._source = source
+        self._refusal = refusal
+        self._kv_holder = kv_holder
+        self._on_approximate = on_approximate
+        self._log = RareLog(logger)
+        #: of the own replica that was ready last; empty until then
+        self._weights_id = ""
+        #: of the own replica that served last; that of a sibling is taken to be the same
+        self._speed: Speed | None = None
+        #: the losses since an own replica was last healthy, also those of siblings that had requests of ours
+        self._incidents: dict[EpochId, Incident] = {}
+        #: for each call in flight that has used a sibling: the last such replica
+        self._lender_of: dict[Call, GroupLifecycle] = {}
+        #: the calls with a suspect
+        self._suspect_calls: set[Call] = set()
+        self._has_waiting_streams = False
+        source.aborted_by = self._aborted_by
+        source.on_offer = self._on_offer
+        self._groups.borrowing = self
+
+    # ---- which request may go where --------------------------------------------------------------------------------
+
+    def lenders_for(self, request: InFlight) -> Iterator[int]:
+        if self.stays_home(request) or self._refusal():
+            return
+        is_stream = bool(request.delivered_tokens)
+        if not is_stream and (self._has_waiting_streams or self._has_crashed_from_load()):
+            return
+        tokens, only = request.entry.reserved_tokens, self._only_lender_for(request)
+        for sibling in self._usable():
+            is_open = is_stream or sibling.offer.takes_new_requests
+            is_allowed = only is None or only is sibling.lifecycle
+            if is_open and is_allowed and _has_capacity(sibling) and self._load_of(sibling).can_run(tokens):
+                yield sibling.id
+
+    def stays_home(self, request: InFlight) -> bool:
+        """Whether no sibling may get the request, whatever their capacity."""
+        entry = request.entry
+        cannot_return = entry.non_resumable_reason is not None or entry.bound_to is not None
+        was_refused = any(lifecycle.known.is_borrowed for lifecycle in request.refused_by)
+        if cannot_return or was_refused or request.is_probe:
+            return True
+        standing = self._judge.standing(request)
+        return standing.is_tried or standing is Standing.ACCUSED or self.is_suspect(request)
+
+    def is_suspect(self, request: InFlight) -> bool:
+        if request.call in self._suspect_calls:
+            return True
+        siblings = self._source.table.groups
+        return any(
+            strike.incident.group in siblings and strike.incident.verdict is Verdict.OPEN and strike.run_s >= 0
+            for strike in request.entry.strikes
+        )
+
+    def queue_key(self, request: InFlight) -> Hashable:
+        """A request that fits no sibling must not hold up the smaller ones."""
+        if self.stays_home(request):
+            return None
+        return request.entry.reserved_tokens.bit_length(), self._only_lender_for(request)
+
+    def may_lend_new_requests(self) -> bool:
+        has_lender = any(not sibling.offer.is_stalled for sibling in self._usable())
+        return has_lender and not self._refusal() and not self._has_crashed_from_load()
+
+    def kv_holder(self, own: Channel) -> Channel | None:
+        return self._kv_holder(own)
+
+    def _usable(self) -> Iterator[Sibling]:
+        return (each for each in self._source.table.groups.values() if each.lends and not self.why_unusable(each))
+
+    def why_unusable(self, sibling: Sibling) -> str:
+        """Why this server does not use a replica that is lent; empty if it does."""
+        return "" if may_be_same(self._weights_id, sibling.lifecycle.weights_id) else "it has loaded other weights"
+
+    def _load_of(self, sibling: Sibling) -> GroupLoad:
+        return self._groups.router.load_of(sibling.id)
+
+    def _only_lender_for(self, request: InFlight) -> GroupLifecycle | None:
+        """The sibling that the request's call is using."""
+        call = request.call
+        if call is None or len(call.requests) < 2:
+            return None
+        lender = self._lender_of.get(call)
+        return None if lender is None or lender.is_over else lender
+
+    def _has_crashed_from_load(self) -> bool:
+        return any(is_from_load(incident, self._failover) for incident in self._incidents.values())
+
+    # ---- what happens ----------------------------------------------------------------------------------------------
+
+    def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
+        self._weights_id = ready.lifecycle.weights_id
+
+    def on_group_lost(self, group: int, epoch: int) -> None:
+        self._incidents[group, epoch] = self._judge.incident(group, epoch)
+
+    def on_lender_lost(self, lifecycle: GroupLifecycle, requests: Sequence[InFlight]) -> None:
+        self._incidents[lifecycle.group, lifecycle.epoch] = self._judge.incident(lifecycle.group, lifecycle.epoch)
+        self._suspect_calls.update(each.call for each in requests if each.call is not None and self.is_suspect(each))
+
+    def on_groups_changed(self) -> None:
+        for load in self._groups.router.groups.values():
+            self._speed = load.speed
+            self._incidents.clear()
+        for sibling in self._source.table.groups.values():
+            self._follow_offer(sibling)
+
+    def on_dispatch(self, request: InFlight, message: Any) -> None:
+        channel = self._groups.borrowed.get(request.attempt.group)
+        if channel is not None and request.call is not None:
+            self._lender_of[request.call] = channel.lifecycle
+
+    def on_message(self, channel: Channel, message: object) -> bool:
+        if not isinstance(message, Return | Marks):
+            return False
+        if (request := self._dispatcher.find(message.rid, channel)) is None:
+            return True
+        if isinstance(message, Marks):
+            self._mark(request, message)
+            return True
+        if message.refusal:
+            said = "Sibling %s has refused request %r, which waits for its own replica: %s"
+            self._log("refused", said, channel.place.name, request.entry.rid[:128], message.refusal)
+        else:
+            self._source.table.groups[channel.group].full_until = clock.monotonic() + FULL_BACKOFF_S
+        self._dispatcher.take_back(request, was_refused=bool(message.refusal))
+        return True
+
+    def _mark(self, request: InFlight, marks: Marks) -> None:
+        journal, entry = self._failover.journal, request.entry
+        if marks.approximate and not entry.approximate:
+            self._on_approximate(request, marks.approximate)
+            journal.mark_approximate(entry, marks.approximate)
+        if marks.corruption:
+            journal.mark_corrupt(entry, marks.corruption)
+
+    def _on_offer(self, sibling: Sibling) -> None:
+        self._follow_offer(sibling)
+        self._dispatcher.pump()
+
+    def _follow_offer(self, sibling: Sibling) -> None:
+        if sibling.lends and sibling.replica is not None:
+            load = self._load_of(sibling)
+            load.speed = self._speed or load.speed
+            load.places = sibling.replica.places
+            load.capacity_tokens = sibling.offer.tokens
+            sibling.lifecycle.foreign_requests = sibling.offer.other_requests
+
+    def _aborted_by(self, abort: Any, lifecycle: GroupLifecycle) -> list[str]:
+        journal = self._failover.journal
+        is_of_all = abort.abort_all or abort.rid == journal.mark
+        if not is_of_all:
+            return [abort.rid]
+        entries = journal.running_on(lifecycle.group, lifecycle.epoch)
+        return [entry.attempt.wire_rid for entry in entries if entry.attempt is not None]
+
+    # ---- with time -------------------------------------------------------------------------------------------------
+
+    async def poll(self) -> None:
+        is_borrowing = self._groups.is_borrowing()
+
+        def is_in_use(sibling: Sibling) -> bool:
+            return bool(self._groups.router.requests_on(sibling.id)) or (is_borrowing and sibling.lends)
+
+        self._source.review(is_in_use)
+        self._has_waiting_streams = is_borrowing and self._any_stream_waits()
+        need = Need(is_borrowing, self._has_waiting_streams)
+        for sibling in self._source.table.groups.values():
+            if sibling.link is not None and sibling.is_connected and sibling.need != need:
+                sibling.need = need
+                sibling.link.send(need)
+        if self._lender_of:
+            calls = self._dispatcher.calls
+            self._lender_of = {call: lender for call, lender in self._lender_of.items() if call in calls}
+            self._suspect_calls &= calls
+        if len(self._dispatcher.waiting) or any(sibling.offer.is_stalled for sibling in self._usable()):
+            async with self._failover.lock:
+                self._return_to_drained_replica()
+                self._leave_stalled_siblings()
+
+    def _any_stream_waits(self) -> bool:
+        heads = (self._dispatcher.in_flight[held.rid] for held, _ in self._dispatcher.waiting.queue.heads())
+        return not self._refusal() and any(each.delivered_tokens and not self.stays_home(each) for each in heads)
+
+    def _return_to_drained_replica(self) -> None:
+        """A stream that has left a drained replica for a sibling would have finished there without siblings."""
+        own = (channel.lifecycle for channel in self._groups.channels.values())
+        if self._groups.router.any_serves() or not any(each.is_up_to_date for each in own):
+            return
+        dispatcher = self._dispatcher
+        for held in list(dispatcher.waiting):
+            request = dispatcher.in_flight[held.rid]
+            is_free_stream = bool(request.delivered_tokens) and held.rid not in dispatcher.trials
+            origin = dispatcher.eligibility.origin_of(request) if is_free_stream else None
+            if origin is not None and not dispatcher.eligibility.is_served(request):
+                dispatcher.dispatch_held(request, origin.group)
+
+    def _leave_stalled_siblings(self) -> None:
+        """Only for the own replica, because a request may take the stall along."""
+        if self._groups.is_borrowing():
+            return
+        for sibling in self._usable():
+            if sibling.offer.is_stalled:
+                requests = self._dispatcher.requests_on(sibling.id, sibling.epoch)
+                going = [each for each in requests if each.entry.had_token and not self._judge.has_streak(each)]
+                if going:
+                    self._judge.on_relief(sibling.id, sibling.epoch, going, clock.monotonic())
+                    self._take_back(going)
+
+    async def recall(self) -> None:
+        """Take all requests back, as before a pause."""
+        async with self._failover.lock:
+            for sibling in self._source.table.groups.values():
+                self._take_back(self._dispatcher.requests_on(sibling.id, sibling.epoch) if sibling.lends else [])
+
+    def _take_back(self, requests: list[InFlight]) -> None:
+        for request in requests:
+            self._dispatcher.relocate(request, Cause.FAILOVER)
+        self._dispatcher.pump()
+
+
+def is_from_load(incident: Incident, failover: Failover[Any]) -> bool:
+    """Whether there is evidence that load has caused a crash. A poison request may run out of memory too."""
+    if incident.verdict is not Verdict.OPEN:
+        return incident.verdict is Verdict.LOAD
+    return incident.facts.is_out_of_memory or failover.dispatcher.judge.limits.may_explain(incident)
+
+
+def _has_capacity(sibling: Sibling) -> bool:
+    is_congested = sibling.link is None or sibling.link.is_congested
+    return sibling.offer.tokens > 0 and not is_congested and clock.monotonic() >= sibling.full_until

@@ -1,0 +1,155 @@
+"""The borrower's I/O: looks up the siblings' names, and runs a link to each sibling that is wanted."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Sequence
+
+import aiohttp
+import msgspec
+
+from sglang_kevlar.cluster.lookup import addresses_of
+from sglang_kevlar.core import clock
+from sglang_kevlar.runtime import local_address
+from sglang_kevlar.siblings import handshake
+from sglang_kevlar.siblings.connection import Connection, LinkClosedError, LinkError
+from sglang_kevlar.siblings.handshake import Identity, MismatchError, OwnAddressError
+from sglang_kevlar.siblings.protocol import PATH, ToBorrower
+from sglang_kevlar.siblings.source import Disconnect, Sibling, SiblingGroups
+
+logger = logging.getLogger(__name__)
+
+LOOKUP_INTERVAL_S = 2.0
+#: A headless Service's name does not resolve until its first pod is ready.
+UNRESOLVED_WARNING_AFTER_S = 120.0
+_ALL_ADDRESSES = ("", "0.0.0.0", "::")
+
+_decoder: msgspec.msgpack.Decoder[ToBorrower] = msgspec.msgpack.Decoder(ToBorrower)
+
+
+class Dialler:
+    """A `server.plugin.Service`."""
+
+    #: set before `start`
+    source: SiblingGroups
+
+    def __init__(
+        self, names: Sequence[str], own: Identity, host: str, port: int, has_tls: bool, lease_s: float
+    ) -> None:
+        """
+        Args:
+            names: HOST:PORT of the siblings.
+            own: what this server proves to them.
+            host, port: where this server listens.
+            has_tls: whether it serves TLS, as its siblings then do.
+            lease_s: --lease.
+        """
+        self._names = names
+        self._own = own
+        self._host = host
+        self._port = port
+        self._tls = _tls_without_verification() if has_tls else None
+        self._lease_s = lease_s
+        self._tasks: set[asyncio.Task[None]] = set()
+        #: by name: since when it has not resolved (monotonic time); infinite once that has been logged
+        self._unresolved_since: dict[str, float] = {}
+
+    def start(self) -> None:
+        self._spawn(asyncio.create_task(self._follow_names()))
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _spawn(self, task: asyncio.Task[None]) -> None:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    # ---- names
+
+    async def _follow_names(self) -> None:
+        while True:
+            addresses, own = await asyncio.to_thread(self._look_up)
+            self.source.neighbours.on_lookup(addresses, own, clock.monotonic())
+            await asyncio.sleep(LOOKUP_INTERVAL_S)
+
+    def _look_up(self) -> tuple[list[str], str]:
+        """The listed addresses, and this server's own. Links that are open outlast a failure here."""
+        addresses = []
+        for name in self._names:
+            try:
+                addresses += addresses_of(name)
+                self._unresolved_since.pop(name, None)
+            except OSError as error:
+                self._note_unresolved(name, error)
+        host: str | None = self._host
+        if host in _ALL_ADDRESSES:
+            host = local_address.towards(addresses[0]) if addresses else None
+        return addresses, f"[{host}]:{self._port}" if host and ":" in host else f"{host}:{self._port}"
+
+    def _note_unresolved(self, name: str, error: OSError) -> None:
+        now = clock.monotonic()
+        if now - self._unresolved_since.setdefault(name, now) >= UNRESOLVED_WARNING_AFTER_S:
+            self._unresolved_since[name] = float("inf")
+            logger.warning("--siblings: cannot resolve %s, so no new sibling is found: %s", name, error)
+
+    # ---- links
+
+    def dial(self, sibling: Sibling) -> Connection:
+        connection = Connection(self._lease_s)
+        self._spawn(asyncio.create_task(self._run(sibling, sibling.address, connection)))
+        return connection
+
+    async def _run(self, sibling: Sibling, address: str, connection: Connection) -> None:
+        try:
+            async with connection.running():
+                await self._talk(sibling, address, connection)
+        except Exception as error:
+            if sibling.link is connection:  # otherwise the source has closed it
+                self.source.on_disconnected(sibling, _disconnect_after(error, connection.is_established))
+
+    async def _talk(self, sibling: Sibling, address: str, connection: Connection) -> None:
+        hello = self._own.hello()
+        connection.send(hello)
+        url = f"{'http' if self._tls is None else 'https'}://{address}{PATH}"
+        async with (
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(), auto_decompress=False) as session,
+            session.post(url, data=connection.outgoing(), ssl=self._tls or True, allow_redirects=False) as response,
+        ):
+            if response.status != 200:
+                kind = LinkError if response.status >= 500 else MismatchError
+                raise kind(f"it answers {response.status} at {PATH}; is it SGLang-Kevlar, with --siblings?")
+            connection.chunks = response.content.iter_any()
+            name = await handshake.as_borrower(connection, self._own, hello, self._certificate_of(response))
+            self.source.on_connected(sibling, name)
+            while True:
+                self.source.on_message(sibling, await connection.receive(_decoder))
+
+    def _certificate_of(self, response: aiohttp.ClientResponse) -> bytes | None:
+        """None without TLS. Empty if the lender has already closed the connection, as it does after a mismatch."""
+        if self._tls is None:
+            return None
+        transport = None if response.connection is None else response.connection.transport
+        tls = None if transport is None else transport.get_extra_info("ssl_object")
+        return b"" if tls is None else tls.getpeercert(binary_form=True)
+
+
+def _disconnect_after(error: Exception, was_established: bool) -> Disconnect:
+    is_closed = isinstance(error, LinkClosedError | aiohttp.ClientError | OSError)
+    if not is_closed and not isinstance(error, LinkError):
+        logger.error("A link to a sibling has failed in this frontend", exc_info=error)
+    if was_established and is_closed:
+        return Disconnect("it has closed the connection", is_crash=True)
+    reason = str(error) or type(error).__name__
+    return Disconnect(reason, is_mismatch=isinstance(error, MismatchError), is_own=isinstance(error, OwnAddressError))
+
+
+def _tls_without_verification() -> ssl.SSLContext:
+    """`siblings.handshake` verifies the certificate."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context

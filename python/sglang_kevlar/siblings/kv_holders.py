@@ -1,0 +1,111 @@
+"""Chooses the sibling whose stores get the KV of a replica that has no partner in its own server."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import hashlib
+import logging
+from collections.abc import Callable
+from ipaddress import ip_address
+from typing import Any
+from urllib.parse import urlsplit
+
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_messages import KV_IDENTITY
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.observability.rare_log import RareLog
+from sglang_kevlar.siblings.source import Sibling, SiblingGroups
+
+logger = logging.getLogger(__name__)
+
+#: for the check that a sibling's store can be reached, and between two checks
+CONNECT_TIMEOUT_S, RETRY_INTERVAL_S = 3.0, 30.0
+
+
+class KvHolders(RequestHooks):
+    def __init__(self, failover: Failover[Any], source: SiblingGroups, is_on: Callable[[], bool]) -> None:
+        """``is_on``: returns whether this server exchanges KV with its siblings now."""
+        self._failover = failover
+        self._groups = failover.groups
+        self._source = source
+        self._is_on = is_on
+        #: the `KV_IDENTITY` of each own group
+        self._identities: dict[int, object] = {}
+        #: the borrowed epochs whose stores are being checked, or have been
+        self._checked: set[GroupLifecycle] = set()
+        #: by own group, as of the last poll
+        self._holders: dict[int, Channel | None] = {}
+        self._log = RareLog(logger)
+
+    def stores_of(self, own: Channel) -> tuple[str, list[str]]:
+        """`Replica.kv_format` and `Replica.stores` of an own group."""
+        return (self._format_of(own), list(own.place.endpoints)) if self._is_on() else ("", [])
+
+    def holder_for(self, own: Channel) -> Channel | None:
+        """See `Borrowing.kv_holder`."""
+        if not self._is_on():
+            return None
+        kv_format = self._format_of(own)
+        for sibling in self._source.linked():
+            channel, replica = sibling.channel, sibling.replica
+            if channel is None or replica is None or not sibling.lends or not sibling.offer.takes_kv:
+                continue
+            if channel.place.endpoints and replica.kv_format == kv_format:
+                return channel
+        return None
+
+    def _format_of(self, own: Channel) -> str:
+        """What `kv.replication.plans` compares between partners."""
+        lifecycle = own.lifecycle
+        parts = lifecycle.exact_weights, own.place.version, lifecycle.reduced_layout, self._identities.get(own.group)
+        return hashlib.sha256(repr(parts).encode()).hexdigest()
+
+    def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
+        identity = ready.init_info.get(KV_IDENTITY)
+        self._identities[channel.group] = sorted(identity.items()) if isinstance(identity, dict) else None
+
+    async def poll(self) -> None:
+        self._checked = {lifecycle for lifecycle in self._checked if not lifecycle.is_over}
+        for sibling in self._source.table.groups.values():
+            has_stores = sibling.replica is not None and bool(sibling.replica.stores)
+            if has_stores and sibling.channel is not None and sibling.lifecycle not in self._checked and self._is_on():
+                self._checked.add(sibling.lifecycle)
+                self._failover.spawn(self._reach_stores(sibling, sibling.channel))
+        holders = {group: self.holder_for(channel) for group, channel in self._groups.channels.items()}
+        if holders != self._holders:
+            self._holders = holders
+            for holder in filter(None, holders.values()):
+                self._source.table.groups[holder.group].has_held_kv = True
+            self._groups.notify_hooks()
+
+    async def _reach_stores(self, sibling: Sibling, channel: Channel) -> None:
+        """A network policy may allow only the clients' port. KV that is sent in vain would be in no store at all."""
+        while sibling.channel is channel and sibling.replica is not None:
+            try:
+                endpoints = tuple(_as_seen_from_here(each, sibling.address) for each in sibling.replica.stores)
+                first = urlsplit(next(filter(None, endpoints), ""))
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    _, writer = await asyncio.open_connection(first.hostname, first.port)
+            except (OSError, ValueError) as error:
+                said = "Sibling %s gets no KV: its store cannot be reached (%s). Allow all TCP between siblings."
+                self._log("unreachable", said, channel.place.name, type(error).__name__)
+                await asyncio.sleep(RETRY_INTERVAL_S)
+            else:
+                writer.close()
+                channel.place = dataclasses.replace(channel.place, endpoints=endpoints)
+                return
+
+
+def _as_seen_from_here(endpoint: str, address: str) -> str:
+    """A store that listens on all addresses is reached at the one at which its server is. Raises ValueError."""
+    if not endpoint:  # of a rank whose KV another rank stores
+        return ""
+    parts = urlsplit(endpoint)
+    if parts.scheme != "tcp":
+        raise ValueError(f"not a TCP address: {endpoint!r}")
+    is_wildcard = ip_address(parts.hostname or "").is_unspecified
+    return f"tcp://{address.rpartition(':')[0]}:{parts.port}" if is_wildcard else endpoint

@@ -1,0 +1,341 @@
+"""The lender's side: runs the requests of siblings on an own replica, as far as they fit beside the own ones.
+
+A lent request is in the journal, so that placement, capacity and blame see it. It is bound to its replica, and never
+held, moved or retried here. Whatever would disturb it ends it, and its borrower resumes it elsewhere.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.capacity import Capacity
+from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.weights_name import AT_START, may_be_same
+from sglang_kevlar.siblings.borrower import is_from_load
+from sglang_kevlar.siblings.protocol import (
+    Cancel,
+    Failure,
+    Link,
+    Marks,
+    Need,
+    Offer,
+    Replica,
+    Request,
+    Return,
+    Withdrawal,
+)
+
+#: How often a borrower gets a changed offer: one whose own replica serves, and one that borrows.
+OFFER_INTERVAL_S, BORROWING_OFFER_INTERVAL_S = 1.0, 0.2
+#: A replica whose queue has not been empty for this long is full. Any request waits there for a step or two.
+BACKLOG_S = 0.5
+MAX_REASON_CHARS = 1000
+
+
+@dataclass(eq=False)
+class Client:
+    """One frontend of a borrower."""
+
+    link: Link
+    name: str
+    #: whether it has proven a key. Otherwise its requests get no precedence over anybody's.
+    has_key: bool = True
+    #: returns why this borrower is not served yet, or an empty string
+    refusal: Callable[[], str] = str
+    #: whether it is known to be a server of the fleet, and no client that has the API key
+    is_member: Callable[[], bool] = lambda: True
+    need: Need = field(default_factory=Need)
+    #: None while it gets none
+    replica: GroupLifecycle | None = None
+    #: `Replica.epoch`
+    epoch: int = 0
+    #: by the borrower's wire id
+    requests: dict[str, InFlight] = field(default_factory=dict)
+    #: what it was told last, and when it gets the next offer (monotonic time)
+    offer: Offer | None = None
+    reason: str = ""
+    offer_due_at: float = 0.0
+
+
+@dataclass(eq=False)
+class Loan:
+    client: Client
+    #: the borrower's wire id
+    rid: str
+    #: the last ones that the borrower was sent
+    marks: tuple[str, str] = ("", "")
+
+
+class OpenRequest(Protocol):
+    def __call__(self, payload: bytes, rid: str, group: int, client: Client) -> InFlight:
+        """Validate a request, and open its entry in the journal, bound to ``group``. Raises ValueError."""
+
+
+class Lender(RequestHooks):
+    def __init__(
+        self,
+        failover: Failover[Any],
+        open_request: OpenRequest,
+        stores_of: Callable[[Channel], tuple[str, list[str]]],
+        refusal: Callable[[], str],
+    ) -> None:
+        """
+        Args:
+            failover: the caller adds this object to its hooks.
+            open_request: reads a request. Another hook passes its outputs on, with `loan_of` and `end`.
+            stores_of: returns `Replica.kv_format` and `Replica.stores` of an own group.
+            refusal: returns why this server lends nothing now, or an empty string.
+        """
+        self._groups = failover.groups
+        self._failover = failover
+        self._dispatcher = failover.dispatcher
+        self._open_request = open_request
+        self._stores_of = stores_of
+        self._refusal = refusal
+        self.clients: list[Client] = []
+        self._loans: dict[InFlight, Loan] = {}
+        #: valid until the next poll
+        self._capacities: dict[GroupLifecycle, Capacity] = {}
+        #: since when each replica's queue has not been empty (monotonic time)
+        self._queued_since: dict[GroupLifecycle, float] = {}
+
+    # ---- calls from a link -----------------------------------------------------------------------------------------
+
+    def attach(self, client: Client) -> None:
+        self.clients.append(client)
+        self._review(client)
+
+    def detach(self, client: Client) -> None:
+        self.clients.remove(client)
+        self._end_all(client)
+
+    def on_client_message(self, client: Client, message: Need | Request | Cancel) -> None:
+        if isinstance(message, Request):
+            self._on_request(client, message)
+        elif isinstance(message, Cancel):
+            if (request := client.requests.get(message.rid)) is not None:
+                self.end(request)
+        else:
+            client.need = message
+            client.offer_due_at = 0.0
+            self._review(client)
+
+    def _on_request(self, client: Client, message: Request) -> None:
+        self._choose_replica(client)
+        replica = client.replica
+        if replica is None or replica.is_over or message.epoch != client.epoch or message.rid in client.requests:
+            return  # the withdrawal ends the request for its borrower
+        if not may_be_same(message.weights_id, replica.weights_id):
+            client.link.send(Return(message.rid, "it needs other weights"))
+            return
+        capacity = self._capacity(replica)  # before the request is in the journal
+        rid = f"lent-{secrets.token_hex(8)}"  # no client can guess it, and so none can use it too
+        try:
+            request = self._open_request(message.payload, rid, replica.group, client)
+        except ValueError as error:
+            client.link.send(Return(message.rid, str(error)[:MAX_REASON_CHARS] or "it is invalid"))
+            return
+        request.is_lent = True
+        self._dispatcher.add(request)
+        self._loans[request] = Loan(client, message.rid)
+        client.requests[message.rid] = request
+        if self._dispatcher.judge.convicted.find(request.digest) is not None:
+            self.hand_back(request, "an equal request has crashed its replica")
+        elif not self._fits(request, replica, capacity):
+            self.hand_back(request)
+        else:
+            capacity.add(request)
+            self._dispatcher.place(request)
+
+    # ---- what fits -------------------------------------------------------------------------------------------------
+
+    def _fits(self, request: InFlight, replica: GroupLifecycle, capacity: Capacity) -> bool:
+        if not self._takes_requests(replica) or (not request.delivered_tokens and self._streams_wait()):
+            return False
+        load = self._groups.router.load_of(replica.group)
+        lacks_slot = 0 < load.adapter_slots <= len(load.adapters) and request.adapter not in load.adapters
+        return not load.all_requests or (load.has_place and not lacks_slot and capacity.has_kv_for(request))
+
+    def _takes_requests(self, replica: GroupLifecycle) -> bool:
+        has_backlog = clock.monotonic() - self._queued_since.get(replica, math.inf) >= BACKLOG_S
+        own_requests_wait = len(self._dispatcher.waiting) > len(self._dispatcher.trials)
+        return not (has_backlog or own_requests_wait or replica.suspicions)
+
+    def _streams_wait(self) -> bool:
+        return any(client.has_key and client.need.has_waiting_streams for client in self.clients)
+
+    def _capacity(self, replica: GroupLifecycle) -> Capacity:
+        if replica not in self._capacities:
+            load = self._groups.router.load_of(replica.group)
+            requests = self._dispatcher.requests_on(replica.group, replica.epoch)
+            self._capacities[replica] = Capacity(load, requests, waiting=0, threshold=None, is_polled=False)
+        return self._capacities[replica]
+
+    def _offer_for(self, client: Client, replica: GroupLifecycle) -> Offer:
+        load = self._groups.router.load_of(replica.group)
+        attempts = (request.entry.attempt for request in client.requests.values())
+        used_tokens = sum(attempt.reserved_tokens for attempt in attempts if attempt is not None)
+        return Offer(
+            other_requests=max(0, load.all_requests - len(client.requests)),
+            tokens=used_tokens + self._capacity(replica).spare_tokens if self._takes_requests(replica) else 0,
+            takes_new_requests=not self._streams_wait(),
+            is_stalled=replica.is_stalled or replica.held_up,
+            takes_kv=replica.features_off.isdisjoint(("kv-replication", "kv-promotion")),
+        )
+
+    # ---- which replica is lent -------------------------------------------------------------------------------------
+
+    def why_not(self) -> str:
+        """Why no replica is lent; empty if one is."""
+        reasons = [self._why_not_lent(channel.lifecycle) for channel in self._groups.channels.values()]
+        return self._refusal() or min(reasons, default="its replica is down")
+
+    def _why_not_lent(self, replica: GroupLifecycle) -> str:
+        limit = self._dispatcher.judge.limits.by_group.get(replica.group)
+        if replica.is_cordoned:
+            return "its replica is drained"
+        if not replica.serves:
+            return "its replica does not serve"
+        if replica.weights != AT_START:
+            return "its weights were changed at run time"
+        if self._dispatcher.trials.is_trying:
+            return "it is trying a suspected request"
+        if limit is not None and not limit.is_permanent:
+            return "load may have crashed its replica"
+        return ""
+
+    def _choose_replica(self, client: Client) -> None:
+        replica = client.replica
+        if replica is not None and replica.is_over:
+            return  # `on_group_lost` follows, and has the verdict
+        if own_refusal := client.refusal():
+            self._withdraw(client, Withdrawal(own_refusal, awaits_listing=True))
+        elif reason := self.why_not():
+            self._withdraw(client, Withdrawal(reason))
+        elif replica is None or self._why_not_lent(replica):
+            self._lend(client)
+
+    def _lend(self, client: Client) -> None:
+        def count_clients(channel: Channel) -> int:
+            return sum(each.replica is channel.lifecycle for each in self.clients)
+
+        lendable = (each for each in self._groups.channels.values() if not self._why_not_lent(each.lifecycle))
+        channel = min(lendable, key=count_clients)
+        replica = channel.lifecycle
+        self._end_all(client)
+        client.replica = replica
+        client.epoch += 1
+        client.offer = None
+        client.offer_due_at = 0.0
+        client.reason = ""
+        places = self._groups.router.load_of(replica.group).places
+        limits = replica.known.limits
+        client.link.send(Replica(client.epoch, replica.weights_id, limits, places, *self._stores_of(channel)))
+
+    def _withdraw(self, client: Client, withdrawal: Withdrawal) -> None:
+        if client.replica is not None or client.reason != withdrawal.reason:
+            client.replica = None
+            client.reason = withdrawal.reason
+            client.link.send(withdrawal)
+            self._end_all(client)
+
+    def review(self) -> None:
+        """Follow a change of the server's state. All requests are ended at once if it lends no more."""
+        for client in self.clients:
+            self._review(client)
+
+    def _review(self, client: Client) -> None:
+        self._choose_replica(client)
+        now, replica = clock.monotonic(), client.replica
+        if replica is None or replica.is_over or now < client.offer_due_at:
+            return
+        client.offer_due_at = now + (BORROWING_OFFER_INTERVAL_S if client.need.is_borrowing else OFFER_INTERVAL_S)
+        if (offer := self._offer_for(client, replica)) != client.offer:
+            client.offer = offer
+            client.link.send(offer)
+
+    # ---- lent requests end -----------------------------------------------------------------------------------------
+
+    def loan_of(self, request: InFlight) -> Loan | None:
+        """Call this before an output is passed on. None if the borrower must not get it."""
+        if request.abort_requested:  # by this server's operator, whom the request does not concern
+            self.hand_back(request)
+        if (loan := self._loans.get(request)) is None:
+            return None
+        marks = request.entry.approximate, request.entry.corruption
+        if marks != loan.marks:
+            loan.marks = marks
+            loan.client.link.send(Marks(loan.rid, *(mark[:MAX_REASON_CHARS] for mark in marks)))
+        return loan
+
+    def hand_back(self, request: InFlight, refusal: str = "") -> None:
+        """See `Return`."""
+        if (loan := self._loans.get(request)) is not None:
+            loan.client.link.send(Return(loan.rid, refusal[:MAX_REASON_CHARS]))
+            self.end(request)
+
+    def end(self, request: InFlight) -> None:
+        """Forget a request, and stop it unless it has `InFlight.ended`."""
+        loan = self._loans.pop(request)
+        del loan.client.requests[loan.rid]
+        attempt = request.entry.attempt
+        is_running = attempt is not None and not request.ended and attempt.group in self._groups.channels
+        if is_running:
+            self._dispatcher.abort_attempt(request)
+        self._dispatcher.close(request.entry)
+
+    def _end_all(self, client: Client) -> None:
+        for request in list(client.requests.values()):
+            self.end(request)
+
+    def count_requests(self) -> Mapping[str, int]:
+        """By the name of each borrower."""
+        counts = Counter(loan.client.name for loan in self._loans.values())
+        return {client.name: counts[client.name] for client in self.clients if client.replica is not None}
+
+    def wire_rids(self) -> set[str]:
+        """Those of the lent requests, on this server's replicas."""
+        return {request.entry.attempt.wire_rid for request in self._loans if request.entry.attempt is not None}
+
+    # ---- hooks -----------------------------------------------------------------------------------------------------
+
+    def on_dispatch(self, request: InFlight, message: Any) -> None:
+        if self._loans and request.tried_until == math.inf:
+            self.review()  # ahead of the suspect, which may crash the replica
+
+    def on_groups_changed(self) -> None:
+        self.review()
+
+    def on_group_lost(self, group: int, epoch: int) -> None:
+        incident = self._dispatcher.judge.incident(group, epoch)
+        failure = Failure(
+            is_unexplained=incident.verdict in (Verdict.OPEN, Verdict.LOAD),
+            is_from_load=is_from_load(incident, self._failover),
+            lasted_s=min(max(0.0, clock.monotonic() - incident.began_at), 1e6),
+        )
+        for client in self.clients:
+            if client.replica is not None and (client.replica.group, client.replica.epoch) == (group, epoch):
+                self._withdraw(client, Withdrawal("its replica has failed", failure))
+
+    async def poll(self) -> None:
+        if not self.clients:
+            return
+        now, in_flight = clock.monotonic(), self._dispatcher.in_flight
+        self._capacities.clear()
+        queued = (channel.lifecycle for channel in self._groups.channels.values() if channel.lifecycle.queued_requests)
+        self._queued_since = {replica: self._queued_since.get(replica, now) for replica in queued}
+        # The dispatcher may have refused one: for a limit of the queue, or as a poison request.
+        for request in [each for each in self._loans if in_flight.get(each.entry.rid) is not each]:
+            self.hand_back(request, "it has ended with an error")
+        self.review()

@@ -1,0 +1,262 @@
+"""--siblings in the frontend: builds the borrower and the lender, and tells them the state of this server."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import re
+import socket
+import ssl
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from fastapi import FastAPI
+from sglang.srt.managers.io_struct import PauseGenerationReqInput, ProfileReq
+from sglang.srt.managers.tokenizer_manager import ServerStatus
+from sglang.srt.server_args import ServerArgs
+
+from sglang_kevlar.cluster import wire
+from sglang_kevlar.config import address_flags, keys
+from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.group_source import GroupSource
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.membership import Event
+from sglang_kevlar.server import middleware
+from sglang_kevlar.server.control_requests import is_under_load
+from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service
+from sglang_kevlar.siblings.borrower import Borrower
+from sglang_kevlar.siblings.dialler import Dialler
+from sglang_kevlar.siblings.handshake import Identity
+from sglang_kevlar.siblings.kv_holders import KvHolders
+from sglang_kevlar.siblings.lender import Lender
+from sglang_kevlar.siblings.lent_requests import LentRequests
+from sglang_kevlar.siblings.outputs import BorrowerMessages, LentOutputs
+from sglang_kevlar.siblings.protocol import DiscardKv, KeyKind
+from sglang_kevlar.siblings.route import LendingRoute, Links
+from sglang_kevlar.siblings.source import Sibling, SiblingGroups
+from sglang_kevlar.weights.server_plugin import WeightsPlugin
+
+#: Lending stays suspended for this long, unless the first frontend renews that. It does at the second interval.
+SUSPENSION_S, RENEWAL_INTERVAL_S = 3.0, 1.0
+#: how long a control request waits for the replica to drop the requests that were handed back
+HAND_BACK_TIMEOUT_S = 2.0
+#: how many addresses that are of no use the status lists
+MAX_LISTED_REJECTIONS = 16
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
+
+
+class SiblingsPlugin(ServerPlugin, RequestHooks):
+    def __init__(self, plan: LaunchPlan, paths: Paths, weights: WeightsPlugin | None) -> None:
+        """``weights`` must come before this plugin in the list."""
+        self._plan = plan
+        self._paths = paths
+        self._weights = weights
+        #: until when this frontend lends nothing because of a control request (monotonic time)
+        self._suspended_until = 0.0
+        #: in the first frontend, while a control request lasts: when the suspension is renewed
+        self._renew_at: float | None = None
+        #: the wire ids of handed-back requests that a replica may still be running
+        self._ending: set[str] = set()
+        self._has_ended = asyncio.Event()
+        #: whether the next discard of KV is one that a sibling has asked for
+        self._is_discard_passed_on = False
+
+    # ---- construction ----------------------------------------------------------------------------------------------
+
+    def group_source(self, server_args: ServerArgs, on_event: Callable[[Event], None]) -> GroupSource:
+        args = self._plan.kevlar
+        assert args.siblings is not None
+        self._own = _identity(self._plan, server_args)
+        names, has_tls = address_flags.sibling_addresses(args.siblings), bool(server_args.ssl_certfile)
+        self._dialler = Dialler(names, self._own, server_args.host, server_args.port, has_tls, args.lease)
+        self._source = SiblingGroups(args, on_event, self._dialler.dial, BorrowerMessages())
+        self._dialler.source = self._source
+        return self._source
+
+    def attach(self, frontend: Frontend) -> None:
+        failover, source = frontend.failover, self._source
+        self._frontend = frontend
+        self._failover = failover
+        self._kv = KvHolders(
+            failover, source, lambda: self._plan.kevlar.sends_kv_to_siblings and not self._is_changed()
+        )
+        requests = LentRequests(frontend.manager, failover)
+        self._lender = Lender(failover, requests.open, self._kv.stores_of, self._why_not_lend)
+        self._borrower = Borrower(failover, source, self._why_not_borrow, self._kv.holder_for, self._on_approximate)
+        failover.hooks += [self._borrower, self._lender, LentOutputs(failover, self._lender), self._kv, self]
+        lease_s = self._plan.kevlar.lease
+        self._links = Links(self._lender, self._own, lease_s, lambda: source.neighbours.listed, self._discard_kv)
+        frontend.manager.suspend_lending = self._suspend
+
+    def wrap_app(self, app: FastAPI) -> None:
+        middleware.add_outermost(app, LendingRoute, self._links)
+
+    def services(self) -> Sequence[Service]:
+        return [self._dialler]
+
+    def begin_drain(self) -> None:
+        self._lender.review()
+        self._links.close()
+
+    # ---- when this server neither lends nor borrows ----------------------------------------------------------------
+
+    def _is_changed(self) -> bool:
+        return self._weights is not None and self._weights.admin.changes.is_lasting
+
+    def _exchanges_kv(self) -> bool:
+        return self._plan.kevlar.sends_kv_to_siblings and not self._is_changed()
+
+    def _why_not_borrow(self) -> str:
+        """As a clause about this server, which its siblings show too."""
+        manager = self._frontend.manager
+        if manager.server_status == ServerStatus.Starting:
+            return "it is starting"  # a sibling must not hide a replica that crashes in its warm-up
+        if self._is_changed():
+            return "its weights, adapters or settings were changed at run time"
+        if manager.is_pause or self._frontend.control.paused:
+            return "it is paused"
+        if self._weights is not None and self._weights.admin.changes.released:
+            return "its memory is released"
+        return ""
+
+    def _why_not_lend(self) -> str:
+        if self._frontend.manager.gracefully_exit:
+            return "it is shutting down"
+        is_suspended = clock.monotonic() < self._suspended_until
+        return self._why_not_borrow() or ("it runs an admin call" if is_suspended else "")
+
+    # ---- control requests ------------------------------------------------------------------------------------------
+
+    async def before_control(self, request: object) -> None:
+        if is_under_load(request):
+            self._discard_replicated_kv()
+        elif not wire.reads(request) and not isinstance(request, ProfileReq):
+            self._renew_at = clock.monotonic() + RENEWAL_INTERVAL_S
+            await self._suspend_all(recalls=isinstance(request, PauseGenerationReqInput) and request.mode != "abort")
+
+    async def _suspend_all(self, recalls: bool = False) -> None:
+        others = self._frontend.manager.others
+        elsewhere = [] if others is None else [others.too("suspend_lending", recalls)]
+        await asyncio.gather(self._suspend(recalls), *elsewhere)
+
+    async def _suspend(self, recalls: bool) -> None:
+        """Hand the lent requests back. ``recalls``: also take this server's requests off its siblings."""
+        self._suspended_until = clock.monotonic() + SUSPENSION_S
+        self._ending |= self._lender.wire_rids()
+        self._lender.review()
+        if recalls:
+            await self._borrower.recall()
+        self._has_ended.clear()
+        if self._ending:  # SGLang refuses a flush while any request runs
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._has_ended.wait(), HAND_BACK_TIMEOUT_S)
+            self._ending.clear()
+
+    def on_unjournaled_output(self, wire_rid: str, message: Any, row: int | None) -> None:
+        if wire_rid in self._ending and (row is None or message.finished_reasons[row] is not None):
+            self._ending.remove(wire_rid)
+            if not self._ending:
+                self._has_ended.set()
+
+    async def poll(self) -> None:
+        if self._renew_at is None or clock.monotonic() < self._renew_at:
+            return
+        self._renew_at = None
+        if not self._frontend.control.is_idle():
+            self._renew_at = clock.monotonic() + RENEWAL_INTERVAL_S
+            self._failover.spawn(self._suspend_all())
+
+    # ---- corrupt KV ------------------------------------------------------------------------------------------------
+
+    def _discard_replicated_kv(self) -> None:
+        """A holder may have copied this server's KV into its pool. It tells no further server in turn."""
+        if self._is_discard_passed_on or not self._plan.kevlar.sends_kv_to_siblings:
+            return
+        for sibling in self._source.linked():
+            if sibling.link is not None and sibling.is_connected and sibling.has_held_kv:
+                sibling.link.send(DiscardKv())
+
+    def _discard_kv(self, name: str) -> None:
+        self._failover.spawn(self._discard_for(name))
+
+    async def _discard_for(self, name: str) -> None:
+        discards = self._failover.discards
+        self._is_discard_passed_on = True
+        discards.request(clock.monotonic(), f"Sibling {name} has found its KV corrupt")
+        await discards.result()
+        self._is_discard_passed_on = False
+
+    # ---- status and metrics ----------------------------------------------------------------------------------------
+
+    def on_dispatch(self, request: InFlight, message: Any) -> None:
+        if (channel := self._failover.groups.borrowed.get(request.attempt.group)) is not None:
+            self._failover.events.borrowed(request.entry.rid, channel.place.name)
+
+    def _on_approximate(self, request: InFlight, why: str) -> None:
+        self._failover.events.approximate(request.entry.rid, why, first=True)
+
+    def _count_borrowed(self) -> dict[str, int]:
+        requests_on = self._failover.groups.router.requests_on
+        return {sibling.name: requests_on(sibling.id) for sibling in self._source.linked() if sibling.lends}
+
+    def update_metrics(self) -> None:
+        self._frontend.metrics.siblings(self._count_borrowed(), self._lender.count_requests())
+
+    def status(self) -> dict[str, Any]:
+        linked = [self._describe(sibling) for sibling in self._source.linked()]
+        rejections = self._source.neighbours.rejections
+        unused = sorted(rejections.keys() - {each["address"] for each in linked})[:MAX_LISTED_REJECTIONS]
+        lent = self._lender.count_requests()
+        siblings = {
+            "name": self._own.name,
+            "key": self._own.key_kind,
+            "listed": len(self._source.neighbours.listed),
+            "why_not_borrowing": self._why_not_borrow() or None,
+            "why_not_lending": self._lender.why_not() or None,
+            "borrows_from": linked,
+            "lends_to": [{"name": name, "requests": requests} for name, requests in sorted(lent.items())],
+            "unused": [{"address": address, "reason": rejections[address].reason} for address in unused],
+        }
+        return {"siblings": siblings}
+
+    def _describe(self, sibling: Sibling) -> dict[str, Any]:
+        groups = self._failover.groups
+        return {
+            "name": sibling.name,
+            "address": sibling.address,
+            "group": sibling.id,
+            "reason": sibling.reason or self._borrower.why_unusable(sibling) or None,
+            "requests": groups.router.requests_on(sibling.id),
+            "holds_kv": sibling.id in map(groups.shadow_holder, groups.channels),
+        }
+
+
+def _identity(plan: LaunchPlan, server_args: ServerArgs) -> Identity:
+    assert plan.configuration is not None
+    kind: KeyKind = "no key"
+    key = b""
+    if (cluster_key := keys.load(plan.kevlar.cluster_key_file)) is not None:
+        kind, key = "cluster key", cluster_key.secret
+    elif server_args.api_key:
+        kind, key = "API key", server_args.api_key.encode()
+    host = re.sub(r"[^\w.-]", "-", socket.gethostname())[:200]
+    at_start = _certificate_digests(server_args.ssl_certfile)
+
+    def certificates() -> list[bytes]:
+        """The file may have been renewed, and the server may or may not have read it again."""
+        return [*at_start, *_certificate_digests(server_args.ssl_certfile)]
+
+    return Identity(f"{host}:{server_args.port}", plan.launch_id, plan.configuration, kind, key, certificates)
+
+
+def _certificate_digests(path: str | None) -> list[bytes]:
+    """That of the file's first certificate, which is the server's own. Empty if it cannot be read."""
+    try:
+        found = _CERTIFICATE.search(Path(path).read_text(encoding="ascii", errors="replace")) if path else None
+        return [] if found is None else [hashlib.sha256(ssl.PEM_cert_to_DER_cert(found.group())).digest()]
+    except (OSError, ValueError):
+        return []
