@@ -24,7 +24,7 @@ import sglang.srt.managers.tokenizer_manager
 import sglang.srt.managers.detokenizer_manager
 
 import sglang_cpu
-from kevlar_testing.e2e import batch_faults, event_per_step
+from kevlar_testing.e2e import batch_faults, event_per_step, planted_hangs
 from kevlar_testing.plugins import lockstep
 from sglang_kevlar.runtime.processes.linux import ProcessHandle
 
@@ -66,6 +66,8 @@ def main() -> None:
                 event_per_step.install(sglang.srt.managers.tokenizer_manager.TokenizerManager)
             if batch_faults.VARIABLE in os.environ:
                 batch_faults.install()
+            if planted_hangs.VARIABLE in os.environ:
+                planted_hangs.install()
             sys.argv = ["sglang.launch_server", *asked["arguments"]]
             for name in ("sglang_kevlar.runtime.stock", "sglang.launch_server"):
                 sys.modules.pop(name)

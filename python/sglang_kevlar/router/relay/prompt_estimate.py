@@ -20,6 +20,11 @@ _PROMPT_FIELDS = ("system", "instructions", "tools", "messages", "prompt", "text
 _TEXT_FIELDS = frozenset(
     {"content", "text", "reasoning_content", "thinking", "summary", "tool_calls", "function", "arguments", "output"}
 )
+#: The fields of a request, message or part that have media, and those that may contain such a field.
+_MEDIA_FIELDS = frozenset(
+    {"image_data", "video_data", "audio_data", "images", "image_url", "video_url", "audio_url", "input_audio", "source"}
+)
+_CONTAINER_FIELDS = ("messages", "input", "content", "output")
 #: deep enough for the parts of a tool result in a message
 _MAX_DEPTH = 7
 #: Hundredths of a token for each byte. Fitted to the tokenizers of SmolLM2 and Mistral on code, prose, JSON and logs.
@@ -34,16 +39,18 @@ class PromptEstimate(NamedTuple):
     #: see `core.prefix_index`
     blocks: array[int]
     max_new_tokens: int
+    has_media: bool = False
 
 
 def estimate(request: Mapping[str, Any]) -> PromptEstimate:
     """``request`` is not validated, so any field may have any type."""
     prompts = [_as_text(value) if name == "tools" else value for name in _PROMPT_FIELDS if (value := request.get(name))]
     max_new_tokens = output_limit(request) or RESERVE_NEW_TOKENS
+    has_media = _has_media(request, _MAX_DEPTH)
     if (ids := _token_ids(prompts)) is not None:
-        return PromptEstimate(len(ids), block_hashes(ids), max_new_tokens)
+        return PromptEstimate(len(ids), block_hashes(ids), max_new_tokens, has_media)
     text = "\n".join(_texts(prompts, _MAX_DEPTH)).encode(errors="replace")
-    return PromptEstimate(_count_tokens(text), block_hashes(text), max_new_tokens)
+    return PromptEstimate(_count_tokens(text), block_hashes(text), max_new_tokens, has_media)
 
 
 def _count_tokens(text: bytes) -> int:
@@ -77,6 +84,15 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
     elif isinstance(value, list) and depth and value and not isinstance(value[0], int):
         for each in value:
             yield from _texts(each, depth - 1)
+
+
+def _has_media(value: Any, depth: int) -> bool:
+    if isinstance(value, dict) and depth:
+        if any(value[name] for name in value.keys() & _MEDIA_FIELDS):
+            return True
+        return any(_has_media(value[name], depth - 1) for name in _CONTAINER_FIELDS if name in value)
+    is_list_of_parts = isinstance(value, list) and bool(value) and isinstance(value[0], dict)
+    return is_list_of_parts and depth > 0 and any(_has_media(each, depth - 1) for each in value)
 
 
 def ignores_eos(request: Mapping[str, Any]) -> bool:

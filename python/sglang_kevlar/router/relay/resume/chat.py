@@ -49,6 +49,9 @@ class ChatStream(RelayedStream):
     def why_unprotected(self, facts: ServerFacts) -> Literal["field", "replay"] | None:
         return "field" if chat_request.lost_parameter(self.request) else "replay" if self._needs_luck else None
 
+    def prefers_replay(self, facts: ServerFacts) -> bool:
+        return chat_request.has_grammar(self.request) and sampling.is_repeatable(self.request, facts)
+
     @property
     def is_complete(self) -> bool:
         return _ends_stream(self.transcript.last)

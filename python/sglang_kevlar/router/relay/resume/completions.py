@@ -81,6 +81,9 @@ class CompletionStream(token_stream.TokenStream):
         found = traits(self.request, self._facts)
         return _gives_ids(self.request, self._facts) and token_stream.resumes_without_replay(found, False)
 
+    def prefers_replay(self, facts: ServerFacts) -> bool:
+        return sampling.is_repeatable(self.request, facts)
+
     @property
     def is_verbatim(self) -> bool:
         return not self._hides_ids

@@ -61,6 +61,9 @@ class GenerateStream(TokenStream):
         traits = generate_request.traits(self.request, self._facts)
         return resumes_without_replay(traits, may_approximate=False) and not self.request.get("require_reasoning")
 
+    def prefers_replay(self, facts: ServerFacts) -> bool:
+        return generate_request.is_any_repeatable(self.request, facts)
+
     def forward(self, events: bytes) -> bytes:
         if not self._is_cumulative:
             self.transcript.append(events)

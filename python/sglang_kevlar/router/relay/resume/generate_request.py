@@ -50,6 +50,10 @@ def traits(request: Mapping[str, Any], facts: ServerFacts) -> Traits:
     )
 
 
+def is_any_repeatable(request: Mapping[str, Any], facts: ServerFacts) -> bool:
+    return any(sampling.is_repeatable(params, facts, SEED_FIELD) for params in _all_params(request, facts))
+
+
 def with_seeds(request: Json, facts: ServerFacts, settings: ResumeSettings) -> Json | None:
     """The request with a seed for each prompt that needs one for a replay; None if no prompt does."""
     given = request.get("sampling_params")

@@ -175,6 +175,10 @@ class RelayedStream(ABC):
         """Whether `resume` is exact and replays nothing. A drain migrates only such streams."""
         return False
 
+    def prefers_replay(self, facts: ServerFacts) -> bool:
+        """Whether `resume` may begin with a replay, because that would be exact. Not of one that is exact at once."""
+        return False
+
     @property
     def is_complete(self) -> bool:
         """Whether the client has received the stream's last event, or a worker's error event."""

@@ -1,0 +1,136 @@
+"""Notices within seconds that an external worker has stalled (`core.stall`). `silence` gives the verdict much later.
+
+Output is progress. So is a new load report, unless the worker owes a token and has no backlog that would explain the
+wait: then its scheduler runs, and its detokenizer may hang. A parser that holds output back looks the same, so a worker
+has stalled only if it does not answer a probe either. Nothing here reads a clock or a socket.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from sglang_kevlar.core.prefill_time import MIN_PREFILL_TOKENS, tail_cost
+from sglang_kevlar.core.stall import LONG_STALL_S, Stall, stall_limit_s
+from sglang_kevlar.router.workers.silence import RankLoad
+
+#: seconds between two looks at a worker that has requests, or is quiet
+LOOK_INTERVAL_S = 0.2
+#: The gap between two looks counts only up to this limit, so a stalled router raises no false alarm.
+MAX_LOOK_GAP_S = 1.0
+#: A worker has had its probe for this long when it counts as stalled.
+PROBE_S = 1.0
+#: the time of a decode step, or of a prefill that does not keep a GPU busy
+STEP_S = 0.1
+#: A load report is polled so often, and an idle scheduler that sleeps writes one so often.
+REPORT_INTERVAL_S = 1.0
+
+
+class WorkerLook(NamedTuple):
+    """What the router knows of a worker at one moment."""
+
+    #: grows with each output and each passed probe
+    outputs: int
+    #: the last load report of each DP rank
+    loads: Sequence[RankLoad] = ()
+    #: whether a request gets each token as it is generated, and has had one
+    has_streams: bool = False
+    #: the tokens of each request that has had no output
+    prompts: Mapping[str, int] = {}
+    #: whether one of those has media, whose time the tokens do not predict
+    has_media: bool = False
+    #: whether other clients have requests there, of any length
+    is_shared: bool = False
+    #: whether a probe waits for its token
+    is_probed: bool = False
+    #: `PrefillTime.token_s`
+    prefill_token_s: float = 0.0
+    #: False if something else explains a silence that begins now, such as a pause
+    may_stall: bool = True
+
+
+class StallWatch:
+    """The progress of one epoch of a worker."""
+
+    def __init__(self, chunk_tokens: int, now: float) -> None:
+        """``chunk_tokens``: the worker's --chunked-prefill-size; not positive if it prefills whole prompts."""
+        self._chunk_tokens = chunk_tokens if chunk_tokens > 0 else math.inf
+        self.stall: Stall | None = None
+        #: the watched seconds since the last progress
+        self.quiet_s = 0.0
+        self._limit_s = LONG_STALL_S
+        self._looked_at = now
+        #: the worker takes in no request that is sent after this, if it hangs since its last progress
+        self._certain_since = now
+        #: The last two waits for progress. Only two long ones show that the worker is slow.
+        self._gaps_s = deque([0.0], maxlen=2)
+        self._outputs = 0
+        self._timestamps: list[float] = []
+        self._reported_at = self._prefilled_before = -math.inf
+        #: when a report first found each of `WorkerLook.prompts`
+        self._prompts_seen_at: dict[str, float] = {}
+
+    @property
+    def needs_probe(self) -> bool:
+        return self.stall is not None or self.quiet_s >= self._limit_s - PROBE_S
+
+    def look(self, seen: WorkerLook, now: float) -> None:
+        self.quiet_s += min(now - self._looked_at, MAX_LOOK_GAP_S)
+        may_have_new_prompts = self._looked_at <= self._certain_since
+        self._looked_at = now
+        timestamps = [load.timestamp for load in seen.loads]
+        has_new_report = any(timestamps) and timestamps != self._timestamps
+        has_backlog = any(load.num_waiting_reqs or load.prefill_backlog for load in seen.loads)
+        if has_new_report:
+            self._timestamps = timestamps
+            self._note_prefilled(seen, has_backlog, now)
+
+        owes_token = seen.has_streams or seen.is_probed or self.needs_probe
+        if seen.outputs != self._outputs:
+            self._outputs = seen.outputs
+            self._on_progress(seen, self.quiet_s, now)
+        elif has_new_report and (has_backlog or not owes_token):
+            self._on_progress(seen, self.quiet_s - REPORT_INTERVAL_S, now)
+        elif self.stall is None and not (seen.may_stall and (owes_token or any(timestamps))):
+            self._on_progress(seen, 0.0, now)  # nothing would show progress
+        elif self.stall is None:
+            if may_have_new_prompts:
+                self._limit_s = self._stall_limit_s(seen)
+            if self.quiet_s >= self._limit_s and seen.is_probed:
+                self.stall = Stall(now - self.quiet_s, self._certain_since, prefilled_before=self._prefilled_before)
+
+    def _on_progress(self, seen: WorkerLook, gap_s: float, now: float) -> None:
+        self._gaps_s.append(max(0.0, gap_s))
+        self.stall = None
+        self.quiet_s = 0.0
+        self._limit_s = LONG_STALL_S
+        # Without a stream, the scheduler may run on unseen until its next report is due.
+        self._certain_since = now + STEP_S + (0.0 if seen.has_streams else REPORT_INTERVAL_S + max(self._gaps_s))
+
+    def _note_prefilled(self, seen: WorkerLook, has_backlog: bool, now: float) -> None:
+        """A response that is not streamed shows no end of its prefill, but a report without a backlog does."""
+        if not has_backlog and not seen.has_media:  # a report omits a request while its media are loaded
+            self._prefilled_before = self._reported_at - REPORT_INTERVAL_S
+        self._reported_at = now
+        self._prompts_seen_at = {rid: self._prompts_seen_at.get(rid, now) for rid in seen.prompts}
+
+    def _stall_limit_s(self, seen: WorkerLook) -> float:
+        seen_at = self._prompts_seen_at
+        prompts = [
+            tokens for rid, tokens in seen.prompts.items() if seen_at.get(rid, math.inf) > self._prefilled_before
+        ]
+        # A scheduler that only decodes writes a report every 15 steps.
+        only_reports = not (seen.has_streams or prompts) and any(load.requests for load in seen.loads)
+        pass_s = 0.0 if only_reports or seen.has_media else self._pass_s(seen, prompts)
+        return max(stall_limit_s(pass_s), stall_limit_s(min(self._gaps_s) or STEP_S))
+
+    def _pass_s(self, seen: WorkerLook, prompts: list[int]) -> float:
+        """How long the worker's next sign of progress may take; 0 if that is unknown."""
+        tokens = min(math.inf if seen.is_shared else sum(prompts), self._chunk_tokens if seen.loads else math.inf)
+        if tokens < MIN_PREFILL_TOKENS:
+            return STEP_S
+        if tokens == math.inf or not seen.prefill_token_s:
+            return 0.0
+        return STEP_S + tail_cost(tokens, max([int(tokens), *prompts])) * seen.prefill_token_s
