@@ -56,8 +56,13 @@ class LimitedConnection(HttpProtocol):
         self._descriptor = transport.get_extra_info("socket").fileno()
         descriptors.note_client(self._descriptor)
         budget = descriptors.budget()
-        if not self._fits(budget, margin=2 * budget.reserve):
-            _admitted.difference_update(close_longest_idle(keep=1))  # the newest is this one
+        if self._fits(budget, margin=2 * budget.reserve):
+            _admitted.add(self)
+        else:
+            self._arrive_in_shortage(budget)
+
+    def _arrive_in_shortage(self, budget: descriptors.Budget) -> None:
+        _admitted.difference_update(close_longest_idle(keep=1))  # the newest is this one
         if self._fits(budget):
             _admitted.add(self)
             return

@@ -13,6 +13,7 @@ has opened them, and nothing else has to be counted.
 from __future__ import annotations
 
 import os
+from functools import lru_cache
 from typing import NamedTuple
 
 #: the lowest descriptor that a client's connection has had; the process itself uses those below
@@ -24,26 +25,24 @@ class Budget(NamedTuple):
     limit: int
     #: how many the process uses without clients
     base: int
-
-    @property
-    def reserve(self) -> int:
-        """The size of one reserve: a 32nd, or up to a twelfth if that would be fewer than 32 descriptors."""
-        free = self.limit - self.base
-        return max(free // 32, min(free // 12, 32), 1)
-
-    @property
-    def for_clients(self) -> int:
-        return self.limit - self.base - 3 * self.reserve
-
-    @property
-    def ceiling(self) -> int:
-        """No client's request gets a descriptor with this number or a higher one."""
-        return self.limit - 2 * self.reserve
+    #: the size of one reserve
+    reserve: int
+    for_clients: int
+    #: No client's request gets a descriptor with this number or a higher one.
+    ceiling: int
 
 
 def budget() -> Budget:
     """The limit is read each time, because an operator may raise it with ``prlimit``."""
-    return Budget(os.sysconf("SC_OPEN_MAX"), _first_of_clients or 0)
+    return divide(os.sysconf("SC_OPEN_MAX"), _first_of_clients or 0)
+
+
+@lru_cache(maxsize=1)
+def divide(limit: int, base: int) -> Budget:
+    """A reserve is a 32nd of the free descriptors, or up to a twelfth if that would be fewer than 32."""
+    free = limit - base
+    reserve = max(free // 32, min(free // 12, 32), 1)
+    return Budget(limit, base, reserve, for_clients=free - 3 * reserve, ceiling=limit - 2 * reserve)
 
 
 def note_client(descriptor: int) -> None:

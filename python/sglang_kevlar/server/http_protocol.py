@@ -93,8 +93,9 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
             self._note_idle()
 
     def _note_idle(self) -> None:
-        _idle[self] = self.loop.time()
-        close_longest_idle(keep=max(1, MAX_IDLE_SHARE * os.sysconf("SC_OPEN_MAX")))
+        now = _idle[self] = self.loop.time()
+        if now - next(iter(_idle.values())) >= MIN_IDLE_TIMEOUT_S:
+            close_longest_idle(keep=max(1, MAX_IDLE_SHARE * os.sysconf("SC_OPEN_MAX")))
 
     def _unset_keepalive_if_required(self) -> None:
         _idle.pop(self, None)

@@ -98,6 +98,7 @@ async def test_request_that_has_waited_in_vain_gets_503_with_the_cause(fleet, mo
         assert not ours.failovers
 
 
+@pytest.mark.slow
 async def test_worker_that_exits_during_a_shortage_fails_over_afterwards(fleet, monkeypatch, caplog) -> None:
     async with fleet() as ours:
         running = await ours.begin(tokens=200)

@@ -13,13 +13,9 @@ from kevlar_testing.fakes.served_app import serving
 from sglang_kevlar.server import connection_limit, descriptors, http_protocol
 from sglang_kevlar.server.descriptors import Budget
 
-pytestmark = pytest.mark.io
+pytestmark = [pytest.mark.gate, pytest.mark.io]
 
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-
-
-class TwoClients(Budget):
-    reserve, for_clients, ceiling = 2, 2, 1 << 30
 
 
 async def respond(scope, receive, send) -> None:
@@ -31,7 +27,9 @@ async def respond(scope, receive, send) -> None:
 async def full_server(patch: pytest.MonkeyPatch) -> AsyncIterator[tuple]:
     """Yields a function that connects, the two admitted connections, and the kinds of the refusals."""
     refused, opened = [], []
-    patch.setattr(descriptors, "budget", lambda: TwoClients(0, 0))
+    patch.setattr(
+        descriptors, "budget", lambda: Budget(limit=1 << 30, base=0, reserve=2, for_clients=2, ceiling=1 << 30)
+    )
     patch.setattr(connection_limit, "_rules", connection_limit._Rules(1, frozenset({"/flush_cache"}), refused.append))
     patch.setattr(connection_limit, "_admitted", set())
     patch.setattr(http_protocol, "_idle", OrderedDict())
@@ -94,5 +92,5 @@ async def test_long_idle_connections_make_way_before_a_client_is_refused(monkeyp
 
 @pytest.mark.parametrize(("limit", "base", "for_clients"), [(128, 20, 81), (1024, 124, 804), (65535, 63, 59334)])
 def test_most_descriptors_are_for_clients(limit: int, base: int, for_clients: int) -> None:
-    budget = Budget(limit, base)
+    budget = descriptors.divide(limit, base)
     assert budget.for_clients == for_clients and base + for_clients < budget.ceiling < limit
