@@ -78,7 +78,8 @@ def test_one_connection_carries_many_responses(together: bool) -> None:
     talk(server, script)
 
 
-def test_connection_closed_by_the_worker_is_replaced() -> None:
+def test_connection_closed_by_the_worker_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "STALE_CONNECTION_S", 60.0)
     server = Server([EVENTS + chunk(b"a") + b"0\r\n\r\n"])
 
     async def script(streams: WorkerHttp) -> None:
@@ -126,8 +127,23 @@ def test_abandoning_a_response_closes_the_connection() -> None:
     talk(server, script)
 
 
-def test_a_request_is_sent_twice_at_most() -> None:
+def test_request_is_not_sent_again_after_a_late_break_of_a_reused_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "STALE_CONNECTION_S", 0.0)
+    server = Server([EVENTS + chunk(b"a") + b"0\r\n\r\n"], [b""])
+
+    async def script(streams: WorkerHttp) -> None:
+        for _ in range(2):
+            await streams.ask("/")  # a GET starts no work, and is sent again
+        with pytest.raises(http.LateBreakError):
+            await streams.ask("/", body={})
+        assert (server.asked, server.connections) == (4, 2)
+
+    talk(server, script)
+
+
+def test_a_request_is_sent_twice_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
     """Even if there are many idle connections, and each is closed when it is reused."""
+    monkeypatch.setattr(http, "STALE_CONNECTION_S", 60.0)
     server = Server([EVENTS + chunk(b"a") + b"0\r\n\r\n"], [])
 
     async def script(streams: WorkerHttp) -> None:

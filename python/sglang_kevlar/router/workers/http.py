@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 import httptools
 import msgspec
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.fleet import ROUTER_HEADER
 from sglang_kevlar.router.workers import tls
 from sglang_kevlar.router.workers.host_name import HostName
@@ -33,6 +34,9 @@ MAX_HEAD_BYTES = 256 << 10
 CONNECT_TIMEOUT_S = 5.0
 #: Limit of idle keep-alive connections. The worker closes each after a few seconds.
 MAX_IDLE_CONNECTIONS = 1000
+#: A reused connection that breaks within this time had been closed before the request arrived. After a later break the
+#: worker may have run the request, so the next try counts as a retry (`core.faults`).
+STALE_CONNECTION_S = 0.1
 JSON_HEADER = b"Content-Type: application/json\r\n"
 #: The end of a JSON event, and of the HTTP chunk that carries it.
 EVENT_AND_CHUNK_END = b"}\n\n\r\n"
@@ -44,6 +48,10 @@ T = TypeVar("T")
 
 class NotHttpError(ConnectionError):
     """The peer does not speak HTTP."""
+
+
+class LateBreakError(ConnectionResetError):
+    """The connection was closed without a response, after the worker may have begun to generate one."""
 
 
 class ServerConnection(asyncio.Protocol):
@@ -325,6 +333,9 @@ class WorkerHttp:
             on_sending()
             try:
                 return connection, await _status(connection, request)
+            except LateBreakError:
+                self.close_idle()  # They are older. If a NAT has forgotten this one, each would cost another retry.
+                raise
             except ConnectionError:
                 pass  # The worker may just have closed the idle connection. Retry once on a new one.
         connection = await self.connect(may_use_reserve)
@@ -396,7 +407,12 @@ class WorkerHttp:
 
     def close(self) -> None:
         self._is_closed = True
-        for connection in list(self._idle):
+        self.close_idle()
+
+    def close_idle(self) -> None:
+        idle, self._idle = self._idle, []
+        for connection in idle:
+            connection.on_change = lambda _: None
             connection.close()
 
 
@@ -414,10 +430,15 @@ def _head(host: str, key: str | None) -> bytes:
 
 
 async def _status(connection: ServerConnection, request: bytes) -> int:
+    sent_at = clock.monotonic()
     try:
         return await connection.ask(request)
-    except BaseException:
+    except BaseException as error:
         connection.close()
+        waited_s = clock.monotonic() - sent_at
+        may_have_run = waited_s > STALE_CONNECTION_S and not request.startswith(b"GET ")
+        if may_have_run and isinstance(error, ConnectionResetError):
+            raise LateBreakError(f"closed after {waited_s:.1f} s without a response") from error
         raise
 
 
