@@ -95,6 +95,14 @@ groups:
           summary: "An audit ({{ $labels.kind }}) found a worker of {{ $labels.instance }} that responds with wrong output"
           description: ctl status names the group and shows whether it is repaired. The log lists the affected requests (event affected_requests).
 
+      - alert: KevlarWeightsDiffer
+        expr: sglang_kevlar_group_weights_differ == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Worker group {{ $labels.group }} of {{ $labels.instance }} has other weights than the rest since its restart"
+          description: SGLang loses weight updates when it restarts. ctl status names the weights, and says whether the worker is withheld. Update the worker.
+
       - alert: KevlarDeviceQuarantined
         expr: sglang_kevlar_device_quarantined == 1
         labels: {severity: warning}

@@ -19,6 +19,8 @@ from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 QUEUE_FULL_TIMEOUT_S = 60.0
 #: The same for a stream that has begun. The responses ahead of it may take many minutes.
 STREAM_QUEUE_FULL_TIMEOUT_S = 3600.0
+#: So many other workers are asked for an adapter that one has refused. It may be a client's typo.
+MAX_ADAPTER_RETRIES = 3
 
 
 class FaultKind(Enum):
@@ -28,12 +30,14 @@ class FaultKind(Enum):
     ABORT = auto()
     #: The request refers to a stored response, which only one worker has.
     NOT_STORED = auto()
+    #: The worker lacks the request's LoRA adapter.
+    NO_ADAPTER = auto()
     #: The request's context is longer than the worker supports.
     TOO_LONG = auto()
     #: The worker cannot resume the response, which another worker may be able to.
     NOT_RESUMED = auto()
     INTERNAL_ERROR = auto()
-    #: The connection, or the KV transfer from a prefill worker, broke.
+    #: The connection, or the KV transfer from a prefill worker, broke. Or a proxy has responded in the worker's place.
     CONNECTION = auto()
     #: A proxy stopped waiting for the response, which may take as long on any worker.
     GATEWAY_TIMEOUT = auto()
@@ -52,6 +56,12 @@ class Fault:
     blames_worker: bool = False
     #: whether a `QUEUE_FULL` stands for a missing worker or the router's own trouble; a new request waits too
     is_outage: bool = False
+    #: of a `CONNECTION`: whether a proxy has sent the request elsewhere, so that it cannot have crashed the worker
+    is_misrouted: bool = False
+    #: of a `CONNECTION`: whether a proxy may only be shedding load
+    may_be_overload: bool = False
+    #: of a `CONNECTION`: whether it broke while the worker generated the response, as at a proxy's idle timeout
+    is_late: bool = False
     #: of a `TOO_LONG`: the lengths that the worker has named; 0 if it has not
     prompt_tokens: int = 0
     max_new_tokens: int = 0
@@ -135,6 +145,8 @@ class AttemptBudget:
             self._faults = Counter({kind: n for kind, n in self._faults.items() if not _RULES[kind].is_renewed})
         self._tried.add(at.group)
         other = next((group for group in at.others if group not in self._tried), None)
+        if fault.kind is FaultKind.NO_ADAPTER and len(self._tried) > MAX_ADAPTER_RETRIES:
+            other = None
         if fault.kind in _RULES:
             decision = self._after_failure(fault, at, other, has_progressed)
         elif other is not None:
@@ -184,7 +196,8 @@ class AttemptBudget:
             return Failure(fault.status, f"{fault.message}, and {why_final}", "not_continuable")
         if fault.kind is FaultKind.PREFILL_CRASH and count > _RULES[fault.kind].resends:
             return Failure(503, f"{count} prefill workers crashed on this prompt", "poison")
+        # Long attempts end without Retry-After, because an SDK would repeat all of them.
         if fault.kind in (FaultKind.CONNECTION, FaultKind.PREFILL_CRASH):
-            return Failure(502, f"{fault.message}; no attempt is left", "redirect_limit", RETRY_AFTER_S)
-        # Without Retry-After, because an SDK would repeat all these long attempts.
+            retry_after = None if fault.is_late else RETRY_AFTER_S
+            return Failure(fault.status, f"{fault.message}; no attempt is left", "redirect_limit", retry_after)
         return Failure(fault.status, f"{fault.message}; no attempt is left", "timeout")

@@ -66,6 +66,11 @@ class Retries:
             return self._on_too_long(request, attempt.group, fault)
         if fault.kind is FaultKind.NOT_RESUMED:
             return Step.END if dispatcher.try_elsewhere(request) else Step.PASS_ON
+        if fault.kind is FaultKind.NO_ADAPTER:
+            self.groups.channels[attempt.group].lifecycle.adapters.discard(request.adapter or "")
+        has_failed_over = entry.redirects > entry.uncounted_migrations
+        if fault.may_be_overload and (request.delivered_tokens or has_failed_over):
+            fault = replace(fault, kind=FaultKind.QUEUE_FULL)  # it waits, where a few quick retries would end it
         request.budget = request.budget or AttemptBudget()
         decision = request.budget.decide(fault, self._situation(request, attempt.group, fault), clock.monotonic())
         if decision.is_counted:

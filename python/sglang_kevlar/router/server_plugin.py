@@ -71,7 +71,7 @@ class RouterPlugin(ServerPlugin):
 
     def attach(self, frontend: Frontend) -> None:
         self._manager, self._failover = frontend.manager, frontend.failover
-        self._calls = frontend.calls
+        self._calls, self._metrics = frontend.calls, frontend.metrics
         self._workers.drainer = frontend.failover.drainer
         failover, workers = frontend.failover, self._workers.table.groups
         self._relay = Relay(
@@ -111,6 +111,9 @@ class RouterPlugin(ServerPlugin):
 
     def status(self) -> dict[str, Any]:
         return {} if self._compatibility is None else self._compatibility.status(self._relay.modes)
+
+    def update_metrics(self) -> None:
+        self._workers.report_weights(self._metrics)
 
     def relayed_responses(self) -> RelayedResponses | None:
         return self._relay.responses

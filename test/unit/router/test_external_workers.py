@@ -458,7 +458,7 @@ async def test_embedding_is_retried_when_the_queue_is_full() -> None:
         return Step.WAIT if fault.kind is FaultKind.QUEUE_FULL else Step.PASS_ON
 
     one = object.__new__(channel.ExternalWorkerChannel)
-    one.http, one.put = SimpleNamespace(ask=ask, url="", key=None), got.append
+    one.http, one.ask, one.put = SimpleNamespace(url="", key=None), ask, got.append
     one._worker_rids, one._wire_ids, one._own_runs, one.waiting_for_capacity = {}, WireIds(), {}, set()
     one.lifecycle = SimpleNamespace(queued_requests=0)
     one.on_fault, one.tokens = on_fault, 0

@@ -157,7 +157,7 @@ class RelayAttempt(ChannelTask):
         try:
             exchange = self._worker.forward(body, request.job.is_idempotent, lambda: request.events)
             async with exchange as (status, connection):
-                streams = is_stream({"headers": connection.headers})
+                streams = is_stream({"headers": connection.headers}) or self._restore_stream_type(status, connection)
                 needs_prefill = status == 200 and pd_requests.wants_prompt_logprobs(http.path, http.fields)
                 prefilled = await self._worker.prefill.computed() if needs_prefill else None
                 if http.method == b"HEAD":
@@ -175,6 +175,17 @@ class RelayAttempt(ChannelTask):
             if presumed_prefill is not None:
                 presumed_prefill.cancel()
         self._finish()
+
+    def _restore_stream_type(self, status: int, connection: ServerConnection) -> bool:
+        """Returns whether the response is a stream whose ``Content-Type`` a proxy has removed."""
+        stream = self._request.stream
+        if stream is None or status != 200:
+            return False
+        if any(name in (b"content-type", b"content-length") for name, _ in connection.headers):
+            return False
+        content_type = b"application/x-ndjson" if stream.event_end == b"\n" else b"text/event-stream"
+        connection.headers.append((b"content-type", content_type))
+        return True
 
     async def _forward_stream(self, connection: ServerConnection, stream: RelayedStream, prefilled: Any) -> None:
         """``prefilled``: the prefill worker's response, if the events lack its log-probs."""
@@ -233,7 +244,8 @@ class RelayAttempt(ChannelTask):
         shows_progress = status == 200 and runs_model(self._request.job.http.method, self._request.job.http.path)
 
         def take(chunk: bytes) -> None:
-            self._channel.tokens += shows_progress
+            if shows_progress and streams:
+                self._channel.tokens += 1
             if not self._is_current():
                 return
             if not self._response.has_started:
@@ -252,8 +264,11 @@ class RelayAttempt(ChannelTask):
             await self._respond(status, connection, bytes(buffered))
 
     async def _respond(self, status: int, connection: ServerConnection, body: bytes) -> None:
-        """Give the client a whole response, unless it reports a fault. Raises ResendError."""
+        """Give the client a whole response, unless it reports a fault. Raises ResendError, FaultError."""
         channel, path = self._channel, self._request.job.http.path
+        await channel.check_sender(path, status, body)
+        if status == 200 and runs_model(self._request.job.http.method, path):
+            channel.tokens += 1
         fault: Fault | None = None
         if status == 404 and path.startswith("/v1/responses"):
             fault = Fault(FaultKind.NOT_STORED, status, "another worker may have stored the response")

@@ -20,6 +20,7 @@ from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate, ignores_eos
 from sglang_kevlar.router.relay.resume.stream import RelayedStream
 from sglang_kevlar.router.shared.output_limit import output_limit
+from sglang_kevlar.router.workers.adapters import adapter_of
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 
@@ -55,6 +56,7 @@ class RelayedRequest(InFlight):
         self.rids: dict[str, None] = {}
         self.max_new_tokens = output_limit(job.http.fields)
         self.ignores_eos = ignores_eos(job.http.fields)
+        self._adapter = adapter_of(job.http.fields)
         self.job = job
         self.prompt = prompt
         self.response = response
@@ -88,8 +90,7 @@ class RelayedRequest(InFlight):
 
     @property
     def adapter(self) -> str | None:
-        fields = self.job.http.fields
-        return str(fields.get("lora_path") or str(fields.get("model")).partition(":")[2]) or None
+        return self._adapter
 
     def context_need(self, full_tokens: int) -> ContextNeed:
         """The prompt may be much shorter than its estimate. A worker that is too small after all says so."""

@@ -23,6 +23,7 @@ from sglang_kevlar.router.workers.client_request import ClientRequest
 from sglang_kevlar.router.workers.faults import ResendError
 from sglang_kevlar.router.workers.http import JSON_HEADER, ServerConnection, message_of, parsed
 from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError, PrefillRequest, Prompt
+from sglang_kevlar.router.workers.senders import is_document
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel
 
@@ -155,8 +156,7 @@ class WorkerClient:
     # ---- the requests of a resume --------------------------------------------------------------------------------
 
     async def ask(self, path: str, body: Mapping[str, Any]) -> Any:
-        headers = self._own_headers()
-        status, content = await self._channel.http.ask(path, body=body, seconds=CONTROL_TIMEOUT_S, headers=headers)
+        status, content = await self._channel.ask(path, body, self._own_headers(), CONTROL_TIMEOUT_S)
         if status == 500:  # templates and parsers raise for what they do not expect, which is no fault of the worker
             raise WorkerRefusedError(status, message_of(content, status))
         if status != 200:
@@ -187,8 +187,9 @@ class WorkerClient:
             exchange = self._exchange(b"POST", path, path.encode(), headers, encoded, True, lambda: outputs)
             try:
                 async with exchange as (status, connection):
-                    if status != 200:
-                        await self._refused(status, parsed(await connection.read()))
+                    if status != 200 or is_document(connection):
+                        await self._channel.check_sender(path, status, content := await connection.read())
+                        await self._refused(status, parsed(content))
                     if await self.give_events(connection, path, take_if_current, lambda: outputs > 0):
                         connection.close()  # which aborts the request
                 return

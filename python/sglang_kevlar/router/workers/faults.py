@@ -10,6 +10,7 @@ from typing import Any
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.finish_reasons import is_out_of_memory
 from sglang_kevlar.router.workers import own_trouble
+from sglang_kevlar.router.workers.http import LateBreakError
 
 #: An operator's limit on a request's duration (SGLANG_REQ_RUNNING_TIMEOUT), which another worker must not extend.
 RUNNING_TIMEOUT = "Request running timeout reached"
@@ -20,6 +21,11 @@ QUEUE_MESSAGES = ("The request queue is full", "The request is aborted by a high
 _TOO_LONG = re.compile(
     r"maximum context length|longer than the model's context length|exceeds the maximum allowed length"
     r"|max_completion_tokens is too large|exceeds the KV memory budget"
+)
+#: How they refuse a request for an adapter that the worker lacks.
+_NO_ADAPTER = re.compile(
+    r"LoRA adapter that has never been loaded|LoRA adapters are not loaded|but LoRA is not enabled"
+    r"|was loaded from tensors and is no longer loaded"
 )
 _PROMPT_TOKENS = re.compile(r"(?:Input length|The input) \((\d{1,9}) tokens|(\d{1,9}) tokens from the input messages")
 _MAX_NEW_TOKENS = re.compile(r"(\d{1,18}) tokens for the completion")
@@ -72,7 +78,18 @@ def of_error(error: OSError | FaultError, url: str) -> Fault:
         return queue_full(f"the router cannot look up the host of {url} ({error.strerror})", is_outage=True)
     if cause := own_trouble.cause_of(error, url):  # it costs the request no attempt, and the worker no blame
         return queue_full(cause, is_outage=True)
+    if isinstance(error, LateBreakError):
+        why = f"the connection to {url} was {error}; if a proxy has closed it, raise the proxy's idle timeout"
+        return Fault(FaultKind.CONNECTION, 502, why, is_late=True)
     return broken(f"the connection to {url} broke ({type(error).__name__}: {error})")
+
+
+def of_proxy(status: int, url: str) -> Fault:
+    """A proxy has responded in the worker's place (`senders`). Only the polls decide whether the worker is lost."""
+    why = f"a proxy in front of {url} returned status {status}"
+    if status == 503:
+        return Fault(FaultKind.CONNECTION, 503, why, may_be_overload=True)
+    return Fault(FaultKind.CONNECTION, 502, why, is_misrouted=True)
 
 
 def of_status(status: int, message: str, has_output: bool = False, is_decode_worker: bool = False) -> Fault | None:
@@ -82,6 +99,8 @@ def of_status(status: int, message: str, has_output: bool = False, is_decode_wor
     """
     if status in (400, 500) and _TOO_LONG.search(message):  # the Responses API streams each error as a 500
         return _too_long(status, message)
+    if status in (400, 500) and _NO_ADAPTER.search(message):
+        return Fault(FaultKind.NO_ADAPTER, status, message)
     # SGLang sends neither 502 nor 504.
     if status == 502:
         return Fault(FaultKind.CONNECTION, 502, "a proxy returned status 502", blames_worker=True)

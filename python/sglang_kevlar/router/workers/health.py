@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from collections.abc import Container
 from contextlib import suppress
 
 from sglang_kevlar.core.fleet import NO_REPLICA_FIELD
 from sglang_kevlar.router.workers.http import WorkerHttp
+from sglang_kevlar.router.workers.model_info import ModelInfo
 from sglang_kevlar.router.workers.probe import PROBE_INTERVAL_S, PROBE_TIMEOUT_S, SERVER_INFO_PATHS
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
@@ -17,8 +19,8 @@ PROBE_RID_PREFIX = "kevlar-probe-"
 PAUSE_PROBE_S = 3.0
 
 
-async def generates_tokens(http: WorkerHttp, facts: ServerFacts) -> bool:
-    """Whether the worker generates a token on request.
+async def generates_tokens(http: WorkerHttp, facts: ServerFacts, passing: Container[int] = (200,)) -> bool:
+    """Whether the worker generates a token on request. ``passing``: the statuses that count as a token.
 
     A busy scheduler passes SGLang's health check by itself, even if the detokenizer hangs. So the health check decides
     only for a worker that does not generate alone, or that refuses the request.
@@ -27,16 +29,16 @@ async def generates_tokens(http: WorkerHttp, facts: ServerFacts) -> bool:
         body = {"input_ids": [0], "sampling_params": {"max_new_tokens": 1, "temperature": 0}, "log_metrics": False}
         try:
             rid = f"{PROBE_RID_PREFIX}{uuid.uuid4().hex}"
-            if (await http.ask("/generate", body={**body, "rid": rid}, seconds=PROBE_TIMEOUT_S))[0] == 200:
+            if (await http.ask("/generate", body={**body, "rid": rid}, seconds=PROBE_TIMEOUT_S))[0] in passing:
                 return True
         except OSError:
             return False
-    return await is_healthy(http)
+    return await is_healthy(http, passing)
 
 
-async def is_healthy(http: WorkerHttp) -> bool:
+async def is_healthy(http: WorkerHttp, passing: Container[int] = (200,)) -> bool:
     try:
-        return (await http.ask("/health_generate", seconds=PROBE_TIMEOUT_S))[0] == 200
+        return (await http.ask("/health_generate", seconds=PROBE_TIMEOUT_S))[0] in passing
     except OSError:
         return False
 
@@ -60,6 +62,14 @@ async def readiness(http: WorkerHttp, timeout_s: float) -> tuple[int, float | No
     status, content = await http.ask("/ready", seconds=timeout_s)  # older releases lack this route
     lost_for_s = content.get(NO_REPLICA_FIELD) if status == 503 and isinstance(content, dict) else None
     return status, lost_for_s if isinstance(lost_for_s, int | float) else None
+
+
+async def shows_server_info(http: WorkerHttp, timeout_s: float) -> bool:
+    """The poll of a worker whose proxy does not forward ``/model_info``. Raises OSError."""
+    try:
+        return ModelInfo.of(*await http.ask(*SERVER_INFO_PATHS, seconds=timeout_s)) is not None
+    except TimeoutError:
+        return True  # the route needs the scheduler, which may be in a long prefill
 
 
 async def wait_for_replica(http: WorkerHttp, timeout_s: float) -> None:

@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
@@ -26,8 +27,10 @@ from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.step_times import hardware_name
 from sglang_kevlar.router.workers import health, own_trouble
+from sglang_kevlar.router.workers.adapters import add_listed_adapters
 from sglang_kevlar.router.workers.addresses import is_unreachable
 from sglang_kevlar.router.workers.http import WorkerHttp
+from sglang_kevlar.router.workers.model_info import MODEL_INFO_PATHS, ModelInfo, ModelWatch
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.silence import MAX_POLL_GAP_S, WorkerPoll, WorkerSilence
 from sglang_kevlar.router.workers.table import ExternalWorker
@@ -55,8 +58,17 @@ ENCODE_POLLS = 3
 #: A worker that runs SGLang-Kevlar is lost when it has had no replica for this long. A warm standby takes less. It
 #: exceeds `POLL_INTERVAL_S`, so that workers which fail together are not given each other's requests.
 NO_REPLICA_GRACE_S = 1.5
-#: Names of the same route, newest first.
-_LIVENESS_PATHS = ("/model_info", "/get_model_info")
+
+
+class _Reply(NamedTuple):
+    """The result of one request for ``/model_info``."""
+
+    #: Why the worker counts as silent; empty if it has responded, or if `is_throttled`.
+    why_silent: str = ""
+    is_from_proxy: bool = False
+    #: A proxy limits the rate of requests, which says nothing about the worker.
+    is_throttled: bool = False
+    model: ModelInfo | None = None
 
 
 class _OwnTroubleError(Exception):
@@ -75,6 +87,7 @@ class WorkerMonitor:
         worker: ExternalWorker,
         facts: ServerFacts,
         http: WorkerHttp,
+        model_watch: ModelWatch,
         on_suspicion: Callable[[str], None],
         drainer: Callable[[], Drainer | None],
     ) -> None:
@@ -87,6 +100,10 @@ class WorkerMonitor:
         self._drainer = drainer
         self.facts = facts
         self.http = http
+        self._model_watch = model_watch
+        #: Why the worker was silent at the last poll that has shown anything; empty if it was not.
+        self._why_silent = ""
+        self._was_throttled = False
         self.silence = WorkerSilence(args)
         #: Chooses each request's DP rank; None leaves that to the worker.
         self.ranks = DpRankChoice(facts.ranks, args) if args.dp_aware and facts.ranks > 1 else None
@@ -106,17 +123,42 @@ class WorkerMonitor:
         self._usable_at = clock.monotonic()
         self._usable_tokens = 0
 
-    async def is_alive(self, lifecycle: GroupLifecycle) -> bool:
-        """Whether the worker is alive after a connection to it broke. Waits until it responds or its epoch ends."""
+    async def is_alive(self, lifecycle: GroupLifecycle, was_misrouted: bool = False) -> bool:
+        """Whether the worker is alive after a request has failed there. Waits until it responds or its epoch ends.
+
+        A request does not wait for a proxy if another worker serves, and the request has evidently not crashed this
+        one: it ``was_misrouted``, or other streams still get tokens.
+        """
+        tokens = None
         while lifecycle.is_ready:
             try:
-                if (await self.http.ask(*_LIVENESS_PATHS, seconds=POLL_TIMEOUT_S))[0] < 500:
-                    break
-            except OSError as error:
-                if own_trouble.cause_of(error, self.http.url):
-                    break  # nothing speaks against the worker, and the wait would have no end
+                reply = await self._ask_for_request(lifecycle)
+            except _OwnTroubleError:
+                break  # nothing speaks against the worker, and the wait would have no end
+            has_output = tokens not in (None, self._tokens)
+            tokens = self._tokens
+            may_leave = reply.is_from_proxy and (was_misrouted or has_output) and self._another_serves()
+            if not reply.why_silent or may_leave:
+                break
             await asyncio.sleep(FAST_POLL_INTERVAL_S)
         return lifecycle.is_ready
+
+    async def is_replaced_by_proxy(self, lifecycle: GroupLifecycle) -> bool:
+        """Whether a proxy answers a poll in the worker's place now."""
+        try:
+            return (await self._ask_for_request(lifecycle)).is_from_proxy
+        except _OwnTroubleError:
+            return False
+
+    async def _ask_for_request(self, lifecycle: GroupLifecycle) -> _Reply:
+        reply = await self._ask()
+        if reply.is_from_proxy and lifecycle.is_ready:
+            self._on_suspicion(reply.why_silent)  # until the next poll, more requests would fail in the same way
+        return reply
+
+    @property
+    def _tokens(self) -> int:
+        return 0 if self.channel is None else self.channel.tokens
 
     async def poll_until_lost(self) -> Loss:
         """Poll the worker. Returns when its HTTP server has been silent for --lease, or its scheduler hangs."""
@@ -125,13 +167,13 @@ class WorkerMonitor:
         #: `WorkerChannel.tokens_to_encode` at the last polls that the worker answered
         encoded = deque([0], maxlen=ENCODE_POLLS)
         while True:
-            await asyncio.sleep(FAST_POLL_INTERVAL_S if silent_for else POLL_INTERVAL_S)
+            await asyncio.sleep(self._interval_s(silent_for))
             channel = self.channel
             if not silent_for:
                 first_unanswered_at = clock.monotonic()
             waiting, to_encode = (len(channel.on_next_answer), channel.tokens_to_encode) if channel else (0, 0)
             try:
-                silent = await self._why_silent()
+                silent = self._note(await self._ask())
             except _OwnTroubleError as trouble:
                 if (loss := self._judge_own_trouble(trouble)) is not None:
                     return loss
@@ -140,7 +182,7 @@ class WorkerMonitor:
             self._own_trouble, self._usable_at = "", clock.monotonic()
             poll, now = await self._poll(responds=not silent), clock.monotonic()
             # Only time during which we polled counts, and a worker that generates tokens is alive however slow it is.
-            elapsed, polled_at = min(now - polled_at, MAX_POLL_GAP_S), now
+            elapsed, polled_at = min(now - polled_at, 0.0 if self._was_throttled else MAX_POLL_GAP_S), now
             silent_for = silent_for + elapsed if silent and poll.tokens == tokens else 0.0
             if poll.tokens != tokens:
                 self.paused_since = None
@@ -162,8 +204,20 @@ class WorkerMonitor:
                 return Loss("network", self._why_nameless(), now)
             self._on_suspicion(self._suspicion(silent))
 
+    def _interval_s(self, silent_for: float) -> float:
+        return FAST_POLL_INTERVAL_S if silent_for and not self._was_throttled else POLL_INTERVAL_S
+
+    def _note(self, reply: _Reply) -> str:
+        """Returns why the worker is silent. A throttled poll leaves that as it was."""
+        self._was_throttled = reply.is_throttled
+        if not reply.is_throttled:
+            self._why_silent = reply.why_silent
+        if reply.model is not None:
+            self._model_watch.on_poll(reply.model)
+        return self._why_silent
+
     def _suspicion(self, silent: str) -> str:
-        return self._why_nameless() or silent or self.silence.suspicion or self.unready
+        return self._why_nameless() or silent or self._model_watch.suspicion or self.silence.suspicion or self.unready
 
     def _why_nameless(self) -> str:
         return f"the host name of {self.http.url} no longer exists" if self.http.host.is_gone else ""
@@ -180,9 +234,8 @@ class WorkerMonitor:
         if cause != self._own_trouble:
             logger.warning("Cannot poll %s, which keeps its requests: %s", self.http.url, cause)
             self._own_trouble = cause
-        tokens = 0 if self.channel is None else self.channel.tokens
-        if tokens != self._usable_tokens or not trouble.is_refusal:
-            self._usable_at, self._usable_tokens = now, tokens
+        if self._tokens != self._usable_tokens or not trouble.is_refusal:
+            self._usable_at, self._usable_tokens = now, self._tokens
         if trouble.is_refusal:
             self._on_suspicion(cause)
         return Loss("unfit", cause, self._usable_at) if now - self._usable_at > self._args.hold_timeout else None
@@ -203,6 +256,8 @@ class WorkerMonitor:
             try:
                 status, lost_for_s = await health.readiness(self.http, POLL_TIMEOUT_S)
             except OSError:
+                continue
+            if status == 429:
                 continue
             self.lacks_replica = lost_for_s is not None
             if lost_for_s is None:
@@ -226,25 +281,30 @@ class WorkerMonitor:
         drainer = self._drainer()
         return drainer is not None and await drainer.spare_unresumable(self._worker.lifecycle, cause)
 
-    async def _why_silent(self) -> str:
-        """Empty if the worker's HTTP server responds. The response also updates the worker's weight version.
+    async def _ask(self) -> _Reply:
+        """Only SGLang's own response passes, which also shows the worker's model and weights.
 
         Raises _OwnTroubleError.
         """
+        url = self.http.url
         try:
-            status, model_info = await self.http.ask(*_LIVENESS_PATHS, seconds=POLL_TIMEOUT_S)
+            status, content = await self.http.ask(*MODEL_INFO_PATHS, seconds=POLL_TIMEOUT_S)
+            if status == 404 and await health.shows_server_info(self.http, POLL_TIMEOUT_S):
+                return _Reply()
         except OSError as error:
-            if cause := own_trouble.cause_of(error, self.http.url):
+            if cause := own_trouble.cause_of(error, url):
                 raise _OwnTroubleError(cause, is_refusal=not own_trouble.shortage(error)) from None
-            return f"{self.http.url} does not respond: {type(error).__name__} {error}"
+            return _Reply(f"{url} does not respond: {type(error).__name__} {error}")
         if status in (401, 403):
-            cause = f"{self.http.url} refuses the router's API key (status {status}); POST /workers sets another one"
+            cause = f"{url} refuses the router's API key (status {status}); POST /workers sets another one"
             raise _OwnTroubleError(cause, is_refusal=True)
-        if status >= 500:
-            return f"{self.http.url} returned status {status}"
-        if isinstance(model_info, dict) and isinstance(version := model_info.get("weight_version"), str):
-            self._worker.lifecycle.weight_version = version
-        return ""
+        if status == 429:
+            return _Reply(is_throttled=True)
+        if (model := ModelInfo.of(status, content)) is None:
+            return _Reply(f"{url} returned status {status}, and not as SGLang does", is_from_proxy=True)
+        if isinstance(model.weight_version, str):
+            self._worker.lifecycle.weight_version = model.weight_version
+        return _Reply(model=model)
 
     def _judge_scheduler(self, channel: WorkerChannel, poll: WorkerPoll, now: float) -> Loss | None:
         """Act on what a poll shows of the worker's scheduler. Returns the loss if the scheduler hangs."""
@@ -264,6 +324,8 @@ class WorkerMonitor:
         if channel is None:
             return WorkerPoll(requests=0, tokens=0, prompts=0)
         lifecycle = channel.lifecycle
+        if responds:
+            await add_listed_adapters(lifecycle.adapters, self.http, self.facts, POLL_TIMEOUT_S)
         mine = channel.running
         if responds:
             try:
@@ -292,11 +354,16 @@ class WorkerMonitor:
         )
 
     async def _probe_for_token(self, channel: WorkerChannel) -> None:
-        # Without a load report, nothing would show that the probe is only queued.
+        # If a proxy throttles the probe, only a silent stream shows a hang. Other responses are silent anyway.
+        has_streams = any(request.is_streamed for request in channel.watched().values())
+        passing = (200,) if has_streams else (200, 429)
         with channel.probing():
-            check = health.generates_tokens(self.http, self.facts) if channel.loads else health.is_healthy(self.http)
-            if await check:
-                self.passed_probes += 1
+            if channel.loads:
+                has_passed = await health.generates_tokens(self.http, self.facts, passing)
+            else:  # nothing would show that the probe is only queued
+                has_passed = await health.is_healthy(self.http, passing)
+        if has_passed:
+            self.passed_probes += 1
 
     def stop_probe(self) -> None:
         if self.probe is not None:

@@ -22,6 +22,7 @@ from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.placement import Cause, Demand
 from sglang_kevlar.core.routing import RequestRouter
+from sglang_kevlar.router.workers.adapters import adapter_of
 from sglang_kevlar.router.workers.faults import FaultError, queue_full
 from sglang_kevlar.router.workers.http import WorkerHttp, message_of
 from sglang_kevlar.router.workers.server_info import ServerFacts
@@ -166,9 +167,11 @@ class PdPairs:
         prefill fails. Raises FaultError, PrefillRefusedError.
         """
         body, tokens, blocks = prefill.body, prefill.prompt_tokens, prefill.blocks
-        largest = max((each.max_context_tokens for each in decode.partners if each.serves), default=0)
+        adapter = adapter_of(body)
+        partners = {each for each in decode.partners if each.serves and adapter in each.adapters} or decode.partners
+        largest = max((each.max_context_tokens for each in partners if each.serves), default=0)
         loads = self._router.with_weights(decode.weights).values()
-        fitting = {each for each in decode.partners if each.max_context_tokens >= min(tokens, largest)}
+        fitting = {each for each in partners if each.max_context_tokens >= min(tokens, largest)}
         demand = Demand(Cause.ARRIVAL, tokens, 0, blocks)
         group = self._router.choose(demand, (load for load in loads if load.lifecycle in fitting))
         if group is None:

@@ -89,6 +89,9 @@ class ServerFacts:
         if self.model_path != other.model_path and self.served_name != other.served_name:
             return f"neither --model-path ({self.model_path}, {other.model_path}) nor --served-model-name is the same"
         differing = [name for name in _MUST_MATCH if self.same.get(name) != other.same.get(name)]
+        # SGLang 0.5.10 reports the model path of its last weight update, so its tokenizer is no longer "the model's".
+        if (tokenizer := self.info.get("tokenizer_path")) and tokenizer == other.info.get("tokenizer_path"):
+            differing = [name for name in differing if name != "tokenizer_path"]
         return ", ".join(f"{name} is {self.same.get(name)} and not {other.same.get(name)}" for name in differing)
 
 

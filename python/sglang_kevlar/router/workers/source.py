@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from sglang_kevlar.config.plan import KevlarArgs
@@ -21,11 +21,14 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
+from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.workers import health
+from sglang_kevlar.router.workers.adapters import add_listed_adapters
 from sglang_kevlar.router.workers.addresses import wait_for_exit, wait_for_other_server
 from sglang_kevlar.router.workers.admin_key import admin_key_of
 from sglang_kevlar.router.workers.http import ServerConnection, WorkerHttp
 from sglang_kevlar.router.workers.kv_events import follow, publishers_of
+from sglang_kevlar.router.workers.model_info import ModelInfo, ModelWatch, check_one_model, model_info
 from sglang_kevlar.router.workers.monitor import POLL_TIMEOUT_S, WorkerMonitor
 from sglang_kevlar.router.workers.pd_pairs import PdPairs
 from sglang_kevlar.router.workers.probe import (
@@ -46,12 +49,21 @@ from sglang_kevlar.router.workers.table import (
     TooManyWorkersError,
     WorkerAddress,
 )
+from sglang_kevlar.router.workers.weights import Sighting
 from sglang_kevlar.router.workers.worker_channel import WorkerChannel, WorkerEpoch
 
 logger = logging.getLogger(__name__)
 
 #: Interval between two checks whether the failover core has ended a worker's epoch.
 EPOCH_CHECK_INTERVAL_S = 1.0
+
+
+class _Probed(NamedTuple):
+    """What a worker serves as its epoch begins."""
+
+    facts: ServerFacts
+    model: ModelInfo
+    adapters: set[str]
 
 
 class ExternalWorkers(GroupSource):
@@ -99,6 +111,7 @@ class ExternalWorkers(GroupSource):
 
     def _start_watch(self, g: ExternalWorker) -> None:
         self.update(g, g.named)
+        g.on_readmitted = self._compare_weights
         self._tasks[g] = asyncio.get_running_loop().create_task(self._watch(g))
 
     def add(self, named: WorkerAddress) -> None:
@@ -129,9 +142,9 @@ class ExternalWorkers(GroupSource):
         assert isinstance(g, ExternalWorker)
         host = urlsplit(g.url).hostname or ""
         place = Place(g.url, host=host, local=False, version=f"sglang {monitor.facts.version}")
-        is_alive = partial(monitor.is_alive, ready.lifecycle)
+        polls = partial(monitor.is_alive, ready.lifecycle), partial(monitor.is_replaced_by_proxy, ready.lifecycle)
         pairs = self.pairs if monitor.facts.worker_type == "decode" else None
-        epoch = WorkerEpoch(ready.lifecycle, place, monitor.facts, monitor.http, is_alive, pairs, monitor.ranks)
+        epoch = WorkerEpoch(ready.lifecycle, place, monitor.facts, monitor.http, *polls, pairs, monitor.ranks)
         monitor.channel = self._open_channel(epoch)
         if monitor.facts.worker_type:
             self.pairs.add(monitor.channel)
@@ -141,17 +154,21 @@ class ExternalWorkers(GroupSource):
         """An external worker is never killed. It gets no requests, and is probed again as after a crash."""
 
     def describe(self, group: ExternalWorker) -> dict[str, Any]:
-        monitor = self._monitors.get(group.id)
+        monitor, lifecycle = self._monitors.get(group.id), group.lifecycle
+        why_out = group.withheld or group.unfit or lifecycle.cause or "; ".join(lifecycle.suspicions)
         return {
             "name": group.url,
             "host": urlsplit(group.url).hostname,
             "version": "" if monitor is None else f"sglang {monitor.facts.version}",
             "link": "http",
-            "cause": group.withheld or group.unfit or group.lifecycle.cause or "; ".join(group.lifecycle.suspicions),
+            "cause": why_out or group.weights_report,
             "shadow": None,
             "kv": None,
             "obeys_seeds": monitor is not None and monitor.facts.obeys_seeds,
         }
+
+    def report_weights(self, metrics: NoMetrics) -> None:
+        metrics.conditions("group_weights_differ", {(str(g.id),) for g in self.table.groups.values() if g.difference})
 
     def facts(self, worker: ExternalWorker) -> ServerFacts:
         """The facts of a worker that has been ready at least once."""
@@ -172,8 +189,8 @@ class ExternalWorkers(GroupSource):
             else:
                 g.unreachable_since = None
                 try:
-                    if (facts := await self._probe(g, http)) is not None:
-                        await self._serve(g, facts, http, idle)
+                    if (probed := await self._probe(g, http)) is not None:
+                        await self._serve(g, probed, http, idle)
                 except Exception as error:
                     logger.exception("Monitoring of worker %s failed", g.url)
                     loss = Loss("unfit", f"monitoring failed: {type(error).__name__}: {error}", clock.monotonic())
@@ -183,12 +200,15 @@ class ExternalWorkers(GroupSource):
                     http.close()
             await asyncio.sleep(PROBE_INTERVAL_S)
 
-    async def _probe(self, g: ExternalWorker, http: WorkerHttp) -> ServerFacts | None:
+    async def _probe(self, g: ExternalWorker, http: WorkerHttp) -> _Probed | None:
         """Probe a worker. Returns None if it cannot serve yet, or is incompatible with the other workers."""
         try:
             info = await server_info(http, self._args.model_id)
             _, schema = await http.ask("/openapi.json", seconds=PROBE_TIMEOUT_S)
             facts = facts_of(info, schema)
+            if g.needs_model_check:
+                await check_one_model(http, facts)
+            probed = _Probed(facts, await model_info(http, info), set())
         except NotReadyError as why:
             if not g.unfit:
                 logger.warning("Not routing to %s: the worker %s", g.url, why)
@@ -214,17 +234,43 @@ class ExternalWorkers(GroupSource):
                     "%s serves %s in place of %s. %s", g.url, facts.model_path, before.model_path, difference
                 )
                 await self.on_other_model(g.named, difference)
+        await add_listed_adapters(probed.adapters, http, facts, POLL_TIMEOUT_S)
         await self.on_join(g.named, info)
         if difference := first_difference(facts, self._other_ready_workers(g)):
             self._exclude(g, f"other workers could not resume its responses: {difference}")
             return None
         self.last_joined = facts
-        return facts
+        return probed
 
     def act(self, events: list[Event]) -> None:
-        super().act(events)
         if events:
+            self._compare_weights(events)
             self.on_change()
+
+    def _compare_weights(self, events: Sequence[Event] = ()) -> None:
+        """Pass on ``events`` after the comparison, so that an outdated worker that joins gets no request."""
+        changed = self.table.compare_weights()
+        for g in changed:
+            if g.weights_differ:
+                logger.warning("Worker group %d at %s has other weights: %s.", g.id, g.url, g.weights_report)
+            elif g.lifecycle.is_ready:
+                logger.info("The weights of worker group %d at %s no longer differ from the others'.", g.id, g.url)
+        super().act([*events, *(GroupChanged(g.id, g.epoch) for g in changed)])
+
+    def _on_same_model(self, g: ExternalWorker, model: ModelInfo, info: ServerInfo) -> None:
+        self.table.observe_weights(g, Sighting.of(model, info), begins_epoch=False)
+        self._compare_weights()
+
+    def _on_several_servers(self, g: ExternalWorker) -> None:
+        if not g.weights.is_shared:
+            logger.warning("%s leads to several servers, so their weights are not compared. Give each a URL.", g.url)
+            g.weights.mark_shared()
+            self._compare_weights()
+
+    async def _wait_for_other_model(self, g: ExternalWorker, model_watch: ModelWatch) -> Loss:
+        loss = await model_watch.wait_for_other_model()
+        g.needs_model_check = True
+        return loss
 
     def _other_ready_workers(self, g: ExternalWorker) -> list[tuple[str, ServerFacts]]:
         """The URL and facts of every other ready worker."""
@@ -240,16 +286,25 @@ class ExternalWorkers(GroupSource):
         g.unfit = why
         g.role = "standby"  # it needs an operator, so no request waits for it
 
-    async def _serve(self, g: ExternalWorker, facts: ServerFacts, http: WorkerHttp, idle: ServerConnection) -> None:
+    async def _serve(self, g: ExternalWorker, probed: _Probed, http: WorkerHttp, idle: ServerConnection) -> None:
         """Run one epoch of a worker. Returns when the epoch ends."""
-        monitor = WorkerMonitor(self._args, g, facts, http, partial(self._suspect, g), lambda: self.drainer)
+        facts, model = probed.facts, probed.model
+        on_same_model, on_several_servers = partial(self._on_same_model, g), partial(self._on_several_servers, g)
+        model_watch = ModelWatch(http, facts, model, self._args.model_id, on_same_model, on_several_servers)
+        monitor = WorkerMonitor(
+            self._args, g, facts, http, model_watch, partial(self._suspect, g), lambda: self.drainer
+        )
         self._monitors[g.id] = monitor
         logger.info("worker group %d is the SGLang %s at %s", g.id, facts.version, g.url)
-        self.act(self.table.answers(g, facts, began := clock.monotonic()))
+        events = self.table.answers(g, facts, began := clock.monotonic())
         lifecycle = g.lifecycle
+        lifecycle.adapters = probed.adapters
+        self.table.observe_weights(g, Sighting.of(model, facts.info), begins_epoch=True)
+        self.act(events)
         detectors = (
             wait_for_exit(http, idle),
             wait_for_other_server(http, facts),
+            self._wait_for_other_model(g, model_watch),
             monitor.poll_until_lost(),
             monitor.poll_readiness(),
         )

@@ -6,6 +6,7 @@ comes back at the same address begins a new epoch. This module must stay importa
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import count
 
 import msgspec
@@ -20,6 +21,14 @@ from sglang_kevlar.core.membership import Event, GroupTable
 from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.server_info import ServerFacts
+from sglang_kevlar.router.workers.weights import (
+    Difference,
+    Sighting,
+    WeightsHistory,
+    differences,
+    max_withheld,
+    note_update,
+)
 
 #: At this limit, a new worker evicts the one that has been unreachable for longest.
 MAX_WORKERS = 1024
@@ -62,6 +71,12 @@ class ExternalWorker(KnownGroup):
         self.unfit = ""
         #: Whether the worker must generate a token before it serves again. Set after a hang.
         self.needs_token_check = False
+        #: Whether its URL must show one model on many connections before it serves again. Set after it led to another.
+        self.needs_model_check = False
+        self.weights = WeightsHistory()
+        #: How its weights differ from the others' since its restart; None if they do not.
+        self.difference: Difference | None = None
+        self.on_readmitted: Callable[[], None] = lambda: None
         #: How long the worker gets no requests after the frontend has fenced it.
         self.backoff = Backoff(args.restart_backoff, args.restart_backoff_max)
 
@@ -72,6 +87,21 @@ class ExternalWorker(KnownGroup):
     @property
     def key(self) -> str:
         return self.url
+
+    def readmit(self) -> None:
+        if self.is_last_resort:
+            self.weights.is_readmitted = True
+            self.on_readmitted()
+
+    @property
+    def weights_report(self) -> str:
+        """For the log and the status; empty unless its weights differ."""
+        if self.difference is None:
+            return ""
+        report = f"since its restart it serves {self.weights.current}, and others serve {self.difference.theirs}"
+        if self.is_last_resort:
+            report += f". It is withheld while they serve: update it, or readmit it with `ctl undrain {self.id}`"
+        return report
 
 
 class ExternalWorkerTable(GroupTable[ExternalWorker]):
@@ -108,10 +138,37 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         """Begin an epoch for a worker that passed its probe."""
         g.role, g.worker_type = "active", facts.worker_type
         g.unreachable_since, g.unfit, g.needs_token_check = None, "", False
+        g.needs_model_check = False
         rules = QueueRules.from_flags(facts.info, facts.ranks)
         info: dict[str, object] = {} if facts.limits == UNLIMITED else facts.limits._asdict()
         info |= {"max_total_num_tokens": facts.capacity, REQUEST_PLACES: facts.places, QUEUE_RULES: [*rules]}
         return self.begins(g, info | cache_info(facts.info), now)
+
+    def observe_weights(self, g: ExternalWorker, seen: Sighting, begins_epoch: bool) -> None:
+        if (left := g.weights.observe(seen, begins_epoch)) is not None:
+            running = [each.weights for each in self.groups.values() if each.lifecycle.is_ready]
+            away = [each.weights for each in self.groups.values() if not each.lifecycle.is_ready]
+            note_update(left, running, away)
+
+    def compare_weights(self) -> list[ExternalWorker]:
+        """Find the workers whose weights differ since a restart, and withhold the outdated ones within the limit.
+
+        Returns the workers for which either has changed.
+        """
+        running = {g.id: g for g in self.groups.values() if g.lifecycle.is_ready}
+        found = differences({group: g.weights for group, g in running.items()})
+        outdated = [running[group] for group, difference in found.items() if difference.is_outdated]
+        outdated = [g for g in outdated if not g.weights.is_readmitted and self._args.outdated_workers == "withhold"]
+        outdated.sort(key=lambda g: (not g.is_last_resort, g.id))  # a worker that is withheld stays so
+        withheld = set(outdated[: max_withheld(len(running))])
+        changed = []
+        for g in self.groups.values():
+            g.difference = found.get(g.id)
+            state = g.difference is not None, g in withheld
+            if state != (g.weights_differ, g.is_last_resort):
+                g.weights_differ, g.is_last_resort = state
+                changed.append(g)
+        return changed
 
     def mark_unreachable(self, g: ExternalWorker, why: str, now: float) -> None:
         """Record that the worker is unreachable."""

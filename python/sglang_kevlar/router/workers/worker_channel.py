@@ -25,11 +25,12 @@ from sglang_kevlar.core.group_source import Place, QueuedChannel
 from sglang_kevlar.core.interfaces import Abort
 from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.router.workers import faults
-from sglang_kevlar.router.workers.http import WorkerHttp, message_of
+from sglang_kevlar.router.workers.http import WorkerHttp, message_of, parsed
 from sglang_kevlar.router.workers.partial_events import PartialEvents
 from sglang_kevlar.router.workers.pd_pairs import PdPairs, PrefillRefusedError, prefill_crash
 from sglang_kevlar.router.workers.prefill_throttle import MAX_PAUSE_S, MAX_PREFILL_S, PrefillThrottle
 from sglang_kevlar.router.workers.queue_signs import QueueSigns, Watch
+from sglang_kevlar.router.workers.senders import Sender, sender_of
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.silence import RankLoad, RequestPoll
 
@@ -44,7 +45,9 @@ MAX_CONCURRENT_PREFILLS = 8
 #: Timeout of a control request.
 CONTROL_TIMEOUT_S = 60.0
 #: The faults that do not suggest a crash.
-_REFUSALS = (FaultKind.ABORT, FaultKind.QUEUE_FULL, FaultKind.TOO_LONG, FaultKind.NOT_RESUMED)
+_REFUSALS = (FaultKind.ABORT, FaultKind.QUEUE_FULL, FaultKind.NO_ADAPTER, FaultKind.TOO_LONG, FaultKind.NOT_RESUMED)
+#: The faults of a prefill worker that its client gets.
+_FINAL_AT_PREFILL = (FaultKind.TOO_LONG, FaultKind.NO_ADAPTER)
 
 
 @dataclass(frozen=True)
@@ -55,8 +58,9 @@ class WorkerEpoch:
     place: Place
     facts: ServerFacts
     http: WorkerHttp
-    #: After a connection broke: waits until the worker responds (True) or its epoch ends (False).
-    is_alive: Callable[[], Awaitable[bool]]
+    #: `WorkerMonitor.is_alive` and `WorkerMonitor.is_replaced_by_proxy`, for this epoch.
+    is_alive: Callable[..., Awaitable[bool]]
+    is_replaced_by_proxy: Callable[[], Awaitable[bool]]
     #: Provides prefill workers; None unless this is a decode worker.
     pairs: PdPairs | None = None
     #: Chooses each request's DP rank; None leaves that to the worker.
@@ -83,6 +87,7 @@ class WorkerChannel(QueuedChannel):
         super().__init__(epoch.lifecycle, epoch.place)
         self.server, self.http, self.pairs = epoch.facts, epoch.http, epoch.pairs
         self.is_alive, self._ranks = epoch.is_alive, epoch.ranks
+        self._is_replaced_by_proxy = epoch.is_replaced_by_proxy
         # ``/server_info`` may have the version with which the worker started. Each poll corrects that.
         self.lifecycle.weight_version = self.server.info.get("weight_version")
         self._runs: dict[str, asyncio.Task[None]] = {}
@@ -248,6 +253,22 @@ class WorkerChannel(QueuedChannel):
 
     # ---- faults --------------------------------------------------------------------------------------------------
 
+    async def check_sender(self, path: str, status: int, body: bytes) -> None:
+        """Raises FaultError if a proxy has sent this whole response in the worker's place."""
+        sender = sender_of(path, status, body)
+        if sender is Sender.PROXY or (sender is Sender.UNCERTAIN and await self._is_replaced_by_proxy()):
+            raise faults.FaultError(faults.of_proxy(status, self.http.url))
+
+    async def ask(
+        self, path: str, body: Mapping[str, Any], headers: bytes, timeout_s: float | None = None
+    ) -> tuple[int, Any]:
+        """`WorkerHttp.ask` for a client's request. Raises OSError, and FaultError as `check_sender` does."""
+        exchange = self.http.stream(path, body, headers, may_use_reserve=timeout_s is not None)
+        async with asyncio.timeout(timeout_s), exchange as (status, connection):
+            content = await connection.read()
+        await self.check_sender(path, status, content)
+        return status, parsed(content)
+
     async def recover(self, rid: str, fault: Fault) -> bool:
         """Let the core decide about a fault. Returns True to send the request here again, False to pass the fault on.
 
@@ -256,7 +277,8 @@ class WorkerChannel(QueuedChannel):
         if fault.kind is FaultKind.ABORT and not await self._is_paused():
             return False  # someone wanted this abort
         if fault.kind not in _REFUSALS:
-            await self.is_alive()  # a crash is the fence's business, which also finds poison requests
+            # A crash is the fence's business, which also finds poison requests.
+            await self.is_alive(was_misrouted=fault.is_misrouted)
         if (own := self._own_runs.get(rid)) is not None:
             step = own.decide(fault, Situation(self.group), clock.monotonic()).step
         else:
@@ -335,22 +357,23 @@ class WorkerChannel(QueuedChannel):
         assert task is not None
         self._runs[key], self.prompt_tokens[key] = task, prompt_tokens
         try:
-            status, content = await self.http.ask(path, body=body, headers=headers)
+            status, content = await self.ask(path, body, headers)
         except asyncio.CancelledError:
             if isinstance(body["rid"], str):
                 self.abort_at_worker(body["rid"])
             raise
-        except OSError as error:
-            if not await self.is_alive():
+        except (OSError, faults.FaultError) as error:
+            failed = faults.of_error(error, self.http.url)
+            if not await self.is_alive(was_misrouted=failed.is_misrouted):
                 raise prefill_crash(self.http.url) from error
-            raise faults.FaultError(faults.of_error(error, self.http.url)) from error
+            raise faults.FaultError(failed) from error
         finally:
             self._forget(key)
         self.tokens += 1
         if status == 200:
             return content
         message = message_of(content, status)
-        if (fault := faults.of_status(status, message)) is None or fault.kind is FaultKind.TOO_LONG:
+        if (fault := faults.of_status(status, message)) is None or fault.kind in _FINAL_AT_PREFILL:
             raise PrefillRefusedError(status, message)
         # The decode worker is not to blame, and may get another prefill worker.
         why = f"prefill worker {self.http.url} failed ({message})"

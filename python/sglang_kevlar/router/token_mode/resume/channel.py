@@ -43,6 +43,7 @@ from sglang_kevlar.router.workers.client_request import ClientRequest
 from sglang_kevlar.router.workers.faults import FaultError, ResendError
 from sglang_kevlar.router.workers.http import EVENT_AND_CHUNK_END, JSON_HEADER, ServerConnection, message_of, parsed
 from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError, PrefillRequest, Prompt
+from sglang_kevlar.router.workers.senders import is_document
 from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel, WorkerEpoch
 from sglang_kevlar.runtime.monitor.loads import together
 from sglang_kevlar.server.fast_path import FastPathWriter
@@ -289,8 +290,11 @@ class ExternalWorkerChannel(WorkerChannel):
             self._prompt(rid, body) as prompt,
             self._post({**body, **prompt.meeting}, headers, on_accepted) as (status, connection),
         ):
-            if status != 200:
-                return Failed(message_of(parsed(await connection.read()), status), status)
+            whole = None
+            if status != 200 or not body["stream"] or is_document(connection):
+                await self.check_sender("/generate", status, whole := await connection.read())
+                if status != 200:
+                    return Failed(message_of(parsed(whole), status), status)
             if response.lacks_input_logprobs and (prefilled := await prompt.computed()) is not None:
                 response.prefill_meta = msgspec.convert(prefilled["meta_info"], Meta)
             on_accepted()
@@ -298,11 +302,11 @@ class ExternalWorkerChannel(WorkerChannel):
             with self.partial_events.buffer() as partial_event:
                 reader = EventReader(partial_event)
                 direct = _DirectReader(self, reader, response)
-                if body["stream"]:
+                if whole is None:
                     connection.bypass = direct.take_read
                     ended = await connection.give(take)
                 else:
-                    ended = take(b"data: " + await connection.read() + b"\n\n")
+                    ended = take(b"data: " + whole + b"\n\n")
             if ended is None:
                 raise ConnectionError(f"{self.http.url} closed the response before it was complete")
             return ended
@@ -370,8 +374,8 @@ class ExternalWorkerChannel(WorkerChannel):
         for number in itertools.count(1):
             body["rid"] = self._take_id(rid, client, number)
             try:
-                status, content = await self.http.ask("/encode", body=body, headers=headers)
-            except OSError as error:
+                status, content = await self.ask("/encode", body, headers)
+            except (OSError, FaultError) as error:
                 fault: Fault | None = faults.of_error(error, self.http.url)
             else:
                 if status == 200:

@@ -74,7 +74,7 @@ def _describe(registry: WorkerRegistry, server: ExternalWorker) -> dict[str, Any
         "priority": 50,  # sglang-router's default, as is the cost
         "cost": 1.0,
         "worker_type": server.worker_type or "regular",
-        "is_healthy": lifecycle.is_ready and not lifecycle.is_cordoned,
+        "is_healthy": lifecycle.is_ready and server.shown != "draining",
         "load": registry.load(server),
         "connection_mode": "HTTP",
         "disable_health_check": False,
