@@ -24,7 +24,7 @@ _TEXT_FIELDS = frozenset(
 _MEDIA_FIELDS = frozenset(
     {"image_data", "video_data", "audio_data", "images", "image_url", "video_url", "audio_url", "input_audio", "source"}
 )
-_CONTAINER_FIELDS = ("messages", "input", "content", "output")
+_CONTAINER_FIELDS = frozenset({"messages", "input", "content", "output"})
 #: deep enough for the parts of a tool result in a message
 _MAX_DEPTH = 7
 #: Hundredths of a token for each byte. Fitted to the tokenizers of SmolLM2 and Mistral on code, prose, JSON and logs.
@@ -86,13 +86,18 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
             yield from _texts(each, depth - 1)
 
 
-def _has_media(value: Any, depth: int) -> bool:
-    if isinstance(value, dict) and depth:
-        if any(value[name] for name in value.keys() & _MEDIA_FIELDS):
+def _has_media(holder: Mapping[str, Any], depth: int) -> bool:
+    """``holder``: a request, a message or a part. This runs for each of them, so it calls little."""
+    for name, value in holder.items():
+        if name in _MEDIA_FIELDS and value:
             return True
-        return any(_has_media(value[name], depth - 1) for name in _CONTAINER_FIELDS if name in value)
-    is_list_of_parts = isinstance(value, list) and bool(value) and isinstance(value[0], dict)
-    return is_list_of_parts and depth > 0 and any(_has_media(each, depth - 1) for each in value)
+        if name in _CONTAINER_FIELDS and depth and not isinstance(value, str):
+            for part in value if isinstance(value, list) else (value,):
+                if not isinstance(part, dict):
+                    break
+                if _has_media(part, depth - 1):
+                    return True
+    return False
 
 
 def ignores_eos(request: Mapping[str, Any]) -> bool:
