@@ -7,6 +7,7 @@ import errno
 import os
 import ssl
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -108,6 +109,24 @@ async def test_worker_that_exits_during_a_shortage_fails_over_afterwards(fleet, 
             await eventually(lambda: caplog.text.count("Cannot poll") == 2)
         assert await running == RIGHT
         await eventually(lambda: ours.failovers == ["exit"])
+
+
+@pytest.mark.slow
+async def test_router_that_stalls_during_a_poll_gives_up_no_worker(fleet, monkeypatch) -> None:
+    async with fleet(count=1, lease=2.0) as ours:
+        (worker,) = ours.registry.active_workers()
+        ask, polls = worker.http.ask, []
+
+        async def stall_once(*paths: str, **options: Any) -> Any:
+            polls.extend(path for path in paths if path == "/model_info")
+            if "/model_info" in paths and len(polls) == 1:
+                time.sleep(2.5)  # noqa: ASYNC251 - the router stalls, as when it swaps
+                raise TimeoutError  # the event loop runs timers before it reads
+            return await ask(*paths, **options)
+
+        monkeypatch.setattr(worker.http, "ask", stall_once)
+        await eventually(lambda: len(polls) > 2 or ours.failovers)
+        assert not ours.failovers
 
 
 async def test_posted_key_is_used_at_once_and_moves_no_request(fleet, caplog) -> None:

@@ -32,7 +32,7 @@ from sglang_kevlar.router.workers.addresses import is_unreachable
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.model_info import MODEL_INFO_PATHS, ModelInfo, ModelWatch
 from sglang_kevlar.router.workers.server_info import ServerFacts
-from sglang_kevlar.router.workers.silence import MAX_POLL_GAP_S, WorkerPoll, WorkerSilence
+from sglang_kevlar.router.workers.silence import WorkerPoll, WorkerSilence
 from sglang_kevlar.router.workers.table import ExternalWorker
 from sglang_kevlar.router.workers.worker_channel import WorkerChannel
 
@@ -182,7 +182,9 @@ class WorkerMonitor:
             self._own_trouble, self._usable_at = "", clock.monotonic()
             poll, now = await self._poll(responds=not silent), clock.monotonic()
             # Only time during which we polled counts, and a worker that generates tokens is alive however slow it is.
-            elapsed, polled_at = min(now - polled_at, 0.0 if self._was_throttled else MAX_POLL_GAP_S), now
+            # If a poll took longer than it can, the router itself has stalled, and that is why the poll has timed out.
+            longest_s = 0.0 if self._was_throttled else POLL_INTERVAL_S + POLL_TIMEOUT_S
+            elapsed, polled_at = min(now - polled_at, longest_s), now
             silent_for = silent_for + elapsed if silent and poll.tokens == tokens else 0.0
             if poll.tokens != tokens:
                 self.paused_since = None
