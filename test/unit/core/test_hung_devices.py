@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
@@ -11,6 +13,8 @@ from sglang_kevlar.core.failure_detection import EpochWatch, may_wait_for_compil
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader, HeartbeatWriter
 from sglang_kevlar.worker.pass_times import MAX_IN_FLIGHT, PassTimes
+
+DECODING, SCHEDULING = (Phase.FORWARD, 0.02), (Phase.FORWARD, 0.0, False, 0.1, True)
 
 
 @pytest.mark.parametrize(
@@ -50,6 +54,30 @@ def test_a_compiler_delays_the_stall_of_a_pass_that_may_wait_for_it(monkeypatch,
     assert now == pytest.approx(stalled_s, abs=0.7)
 
 
+@pytest.mark.parametrize(
+    ("beats", "stalled_s", "suspicion"),
+    [
+        pytest.param([(Phase.IDLE,)], 3, "rank0 has stalled outside a forward pass", id="idle"),
+        pytest.param([SCHEDULING], 3, "rank0 has stalled outside a forward pass", id="scheduling"),
+        pytest.param([(Phase.IDLE,), DECODING], 3, "a rank has stalled in a forward pass", id="beside an idle rank"),
+        pytest.param([(Phase.FORWARD, 30.0, False, 2.0)], 10, "rank0 has stalled in a forward pass", id="new shape"),
+        pytest.param([(Phase.FORWARD, 8.0)], 16, "rank0 has stalled in a forward pass", id="long pass"),
+        pytest.param([(Phase.IDLE,), (Phase.CONTROL,)], None, None, id="control"),
+        pytest.param([SCHEDULING, (Phase.CONTROL,)], None, None, id="control in one rank"),
+        pytest.param([(Phase.FORWARD, 0.0, False, math.inf, True)], None, None, id="after control"),
+    ],
+)
+def test_each_phase_but_a_control_request_can_stall(monkeypatch, beats, stalled_s, suspicion):
+    monkeypatch.delenv(NO_SLOW_DETECTION_ENVIRONMENT, raising=False)
+    seen = Observation({f"rank{n}": Heartbeat(phase, 1, 0, 0, 1, *more) for n, (phase, *more) in enumerate(beats)})
+    watch, now = EpochWatch(KevlarArgs(), 0.0), 0.0
+    while watch.stall is None and now < 29:
+        watch.on_report()
+        now += 0.1
+        assert watch.observe(seen, now) is None
+    assert (round(now), watch.suspicions) == ((stalled_s, (suspicion,)) if stalled_s else (29, ()))
+
+
 def run(times: PassTimes, kind: str | None, tokens: int, seconds: float) -> float:
     times.on_launch(kind, tokens, tokens, 0.0)
     usual_s = times.usual_s
@@ -61,6 +89,15 @@ def test_a_prefill_of_ten_times_the_tokens_is_expected_to_take_more_than_ten_tim
     times = PassTimes()
     assert run(times, "prefill", 3000, 1.0) == 0 == run(times, "decode", 8, 0.02) == run(times, None, 3000, 9.0)
     assert run(times, "prefill", 30_000, 25.0) > 25 and run(times, None, 3000, 9.0) == 0
+
+
+@pytest.mark.parametrize(("token_s", "expected_s"), [(0.0, 2.0), (1e-4, 0.3)])
+def test_the_fixed_time_of_small_prefills_delays_no_stall_and_shortens_no_deadline(token_s, expected_s):
+    times = PassTimes()
+    run(times, "prefill", 20, 0.05)
+    times.prefill_time.token_s = token_s
+    times.on_launch("prefill", 2000, 2000, 0.0)
+    assert times.expected_s == times.scheduling_s == pytest.approx(expected_s, abs=0.01) and times.usual_s > 5
 
 
 def test_a_compilation_does_not_hide_the_next_hang():
