@@ -7,9 +7,10 @@ which a deadline depends. A stall harms less than a kill, so it has the closer e
 
 from __future__ import annotations
 
+import statistics
 from collections import deque
 
-from sglang_kevlar.core.prefill_time import DEFAULT_PARITY_TOKENS, Prefill, PrefillTime
+from sglang_kevlar.core.prefill_time import DEFAULT_PARITY_TOKENS, MIN_PREFILL_TOKENS, SAMPLES, Prefill, PrefillTime
 from sglang_kevlar.core.stall import LONG_STALL_S, STALL_FACTOR
 
 #: Attention counts so many times as much as `PrefillTime` says, and never less than its default says.
@@ -38,6 +39,9 @@ class PassTimes:
         self._estimates: deque[float] = deque(maxlen=MAX_IN_FLIGHT)
         #: their closer estimates
         self._expected: deque[float] = deque(maxlen=MAX_IN_FLIGHT)
+        #: The seconds for each token of recent large prefills, from launch to result. `prefill_time` has the best case,
+        #: and misses the time for which a launch blocks.
+        self._large_prefills: deque[float] = deque(maxlen=SAMPLES)
         self._last_result_at = 0.0
 
     @property
@@ -70,8 +74,8 @@ class PassTimes:
         usual_s = seconds * growth if growth > 1 else seconds
         self._estimates.append(usual_s)
         # Small passes are mostly fixed time, which does not grow with the tokens.
-        if kind == "prefill" and self.prefill_time.token_s:
-            most_s = seconds + self.prefill_time.token_s * (tokens + pairs / parity)
+        if kind == "prefill" and self._large_prefills:
+            most_s = seconds + statistics.median_high(self._large_prefills) * (tokens + pairs / parity)
         else:
             most_s = max(seconds, MAX_EXTRAPOLATED_S)
         self._expected.append(min(usual_s, most_s))
@@ -90,6 +94,8 @@ class PassTimes:
         self._expected.popleft()
         if kind is None:
             return
+        if kind == "prefill" and tokens >= MIN_PREFILL_TOKENS:
+            self._large_prefills.append(took_s / (tokens + pairs / self._parity_tokens))
         if prefill is not None:
             # With the overlap schedule, the GPU was still busy with the previous pass at the launch.
             self.prefill_time.on_prefill(prefill, now - max(launched_at, previous_result_at))

@@ -43,7 +43,9 @@ class HangingScheduler(Scheduler):
         super().__init__(world, channel, engine)
         self._inbox: list[Any] = []
         self._times = PassTimes()
-        self._times.prefill_time.token_s = channel.lifecycle.prefill_time.token_s = TOKEN_S
+        self._times.on_launch("prefill", 1000, 1000, 0.0)
+        self._times.on_result(1000 * TOKEN_S)
+        channel.lifecycle.prefill_time.token_s = TOKEN_S
         self._beats: dict[str, Heartbeat] = {}
         self._undelivered: list[Any] = []
         #: the tokens of each request that have KV here

@@ -11,6 +11,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch, may_wait_for_compiler
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
+from sglang_kevlar.core.prefill_time import Prefill
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader, HeartbeatWriter
 from sglang_kevlar.worker.pass_times import MAX_IN_FLIGHT, PassTimes
 
@@ -91,13 +92,28 @@ def test_a_prefill_of_ten_times_the_tokens_is_expected_to_take_more_than_ten_tim
     assert run(times, "prefill", 30_000, 25.0) > 25 and run(times, None, 3000, 9.0) == 0
 
 
-@pytest.mark.parametrize(("token_s", "expected_s"), [(0.0, 2.0), (1e-4, 0.3)])
-def test_the_fixed_time_of_small_prefills_delays_no_stall_and_shortens_no_deadline(token_s, expected_s):
+@pytest.mark.parametrize(("is_measured", "expected_s"), [(False, 2.0), (True, 0.25)])
+def test_the_fixed_time_of_small_prefills_delays_no_stall_and_shortens_no_deadline(is_measured, expected_s):
     times = PassTimes()
-    run(times, "prefill", 20, 0.05)
-    times.prefill_time.token_s = token_s
+    if is_measured:
+        run(times, "prefill", 2000, 0.2)
+    for _ in range(40):
+        run(times, "prefill", 20, 0.05)
     times.on_launch("prefill", 2000, 2000, 0.0)
     assert times.expected_s == times.scheduling_s == pytest.approx(expected_s, abs=0.01) and times.usual_s > 5
+
+
+def test_a_prefill_whose_launch_blocks_is_expected_to_take_its_whole_time():
+    """The result of the step before it then comes just before its own."""
+    times = PassTimes()
+    times.on_untimed_launch()
+    times.on_launch("prefill", 4000, 4000, 0.0, Prefill(4000, 2000))
+    times.on_result(3.99)
+    times.on_result(4.0)
+    for _ in range(40):
+        run(times, "prefill", 20, 0.05)
+    times.on_launch("prefill", 4000, 4000, 0.0)
+    assert times.expected_s == pytest.approx(4.0, abs=0.1)
 
 
 def test_a_compilation_does_not_hide_the_next_hang():
