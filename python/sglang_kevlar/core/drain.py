@@ -145,18 +145,15 @@ class Drainer:
 
     def _return_streams(self, origin: GroupLifecycle) -> None:
         """At once, or new requests would take their places, and evict their KV."""
-        dispatcher = self.dispatcher
+        dispatcher, eligibility = self.dispatcher, self.dispatcher.eligibility
         for request in [dispatcher.in_flight[rid] for rid in dispatcher.redirected]:
             entry = request.entry
             if entry.attempt is None or entry.attempt.group == origin.group or not request.delivered_tokens:
                 continue
             # An external worker does not say whether it has started a request.
-            has_resumed = (
-                entry.started if self.groups.channel(entry.attempt.group).reports_progress else entry.had_token
-            )
-            may_return = dispatcher.eligibility.origin_of(request) is origin and dispatcher.eligibility.may_move(
-                request
-            )
+            reports_starts = self.groups.channel(entry.attempt.group).reports_progress
+            has_resumed = entry.started if reports_starts else entry.had_token
+            may_return = eligibility.origin_of(request) is origin and eligibility.may_move(request)
             if may_return and not has_resumed and dispatcher.judge.standing(request) is Standing.FREE:
                 dispatcher.relocate(request, Cause.QUEUE_MOVE, origin.group)
 

@@ -61,10 +61,12 @@ def tokens_in(events: list[str]) -> list[int]:
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.io
 async def test_a_stream_that_was_copied_directly_resumes_after_its_last_token(monkeypatch, seed):
-    copied, copy = [], direct_path.DirectPath.copy
+    copied, outputs_seen, copy = [], [], direct_path.DirectPath.copy
 
     def counted(self, data: bytes) -> bool:
+        outputs = self._channel.tokens
         copied.append(copy(self, data))
+        outputs_seen.append(self._channel.tokens > outputs)
         return copied[-1]
 
     monkeypatch.setattr(direct_path.DirectPath, "copy", counted)
@@ -73,6 +75,7 @@ async def test_a_stream_that_was_copied_directly_resumes_after_its_last_token(mo
         *events, done, rest = await through_a_socket(ours, count_to(210))
     assert tokens_in(events) == [*range(1, 211)]
     assert (done, rest) == ("data: [DONE]", "") and True in copied and False in copied
+    assert outputs_seen == copied, "the watch for stalls has to see each read"
 
 
 @pytest.mark.io

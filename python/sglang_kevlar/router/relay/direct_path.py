@@ -99,6 +99,7 @@ class DirectPath:
         ):
             self.flush()
             return False
+        self._channel.tokens += 1  # for each read, because the last one tells which request may have caused a stall
         self._copied.append(data)
         self._copied_at = now
         self._waits.append(waited)
@@ -115,10 +116,7 @@ class DirectPath:
         self._copied_at = self._request.waits_since
         self._waits, self._batch_end = self._latency.waits(now)
         entry = self._request.entry
-        if entry.attempt is not self._attempt or not entry.had_token or self._gate.is_holding:
-            return False
-        self._channel.tokens += 1  # not in `flush`, which also runs when a stream leaves a hung worker
-        return True
+        return entry.attempt is self._attempt and entry.had_token and not self._gate.is_holding
 
     def count_unrecorded(self) -> int:
         return len(self._copied)

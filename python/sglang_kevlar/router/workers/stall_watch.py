@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from sglang_kevlar.core.prefill_time import MIN_PREFILL_TOKENS, tail_cost
 from sglang_kevlar.core.stall import LONG_STALL_S, Stall, stall_limit_s
+from sglang_kevlar.core.step_times import StepCounters
 from sglang_kevlar.router.workers.silence import RankLoad
 
 #: seconds between two looks at a worker that has requests, or is quiet
@@ -24,6 +25,11 @@ MAX_LOOK_GAP_S = 1.0
 PROBE_S = 1.0
 #: the time of a decode step, or of a prefill that does not keep a GPU busy
 STEP_S = 0.1
+#: After its last output, a scheduler takes in requests for so many more steps: it launches a pass before it reads the
+#: result of the one before, and steps vary.
+UNSEEN_STEPS = 3
+#: A prompt that is sent so much later still extends the limit, in case such a step was slow.
+LATE_PROMPT_S = 0.5
 #: A load report is polled so often, and an idle scheduler that sleeps writes one so often.
 REPORT_INTERVAL_S = 1.0
 
@@ -67,6 +73,9 @@ class StallWatch:
         #: The last two waits for progress. Only two long ones show that the worker is slow.
         self._gaps_s = deque([0.0], maxlen=2)
         self._outputs = 0
+        self._counters: StepCounters | None = None
+        #: the mean decode step between the last two reports that have any
+        self._step_s = 0.0
         self._timestamps: list[float] = []
         self._reported_at = self._prefilled_before = -math.inf
         #: when a report first found each of `WorkerLook.prompts`
@@ -78,13 +87,14 @@ class StallWatch:
 
     def look(self, seen: WorkerLook, now: float) -> None:
         self.quiet_s += min(now - self._looked_at, MAX_LOOK_GAP_S)
-        may_have_new_prompts = self._looked_at <= self._certain_since
+        may_have_new_prompts = self._looked_at <= self._certain_since + LATE_PROMPT_S
         self._looked_at = now
         timestamps = [load.timestamp for load in seen.loads]
         has_new_report = any(timestamps) and timestamps != self._timestamps
         has_backlog = any(load.num_waiting_reqs or load.prefill_backlog for load in seen.loads)
         if has_new_report:
             self._timestamps = timestamps
+            self._note_steps(StepCounters.of(seen.loads))
             self._note_prefilled(seen, has_backlog, now)
 
         owes_token = seen.has_streams or seen.is_probed or self.needs_probe
@@ -106,8 +116,14 @@ class StallWatch:
         self.stall = None
         self.quiet_s = 0.0
         self._limit_s = LONG_STALL_S
-        # Without a stream, the scheduler may run on unseen until its next report is due.
-        self._certain_since = now + STEP_S + (0.0 if seen.has_streams else REPORT_INTERVAL_S + max(self._gaps_s))
+        self._certain_since = now + max(STEP_S, UNSEEN_STEPS * self._step_s)
+        if not seen.has_streams:  # the scheduler may run on unseen until its next report is due
+            self._certain_since += REPORT_INTERVAL_S + max(self._gaps_s)
+
+    def _note_steps(self, counters: StepCounters | None) -> None:
+        before, self._counters = self._counters, counters
+        if before and counters and (steps := counters.decode_steps - before.decode_steps) > 0:
+            self._step_s = (counters.decode_s - before.decode_s) / steps
 
     def _note_prefilled(self, seen: WorkerLook, has_backlog: bool, now: float) -> None:
         """A response that is not streamed shows no end of its prefill, but a report without a backlog does."""
