@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measure how long a hang in each phase, or an innocent pause, stalls the other clients: see benchmark/README.md.
 
-    python benchmark/extra/hangs.py [--quick] [--systems server relay token] [--cases decode idle]
+    python benchmark/extra/hangs.py [--quick] [--systems server siblings relay token] [--cases decode idle]
 
 Two paced replicas serve six streams and two new requests a second. A hang lasts until those streams have ended.
 """
@@ -30,6 +30,7 @@ from options import parse_with_quick
 from servers import exit_on_sigterm, make_model
 from sglang_cpu import pacing
 from sglang_kevlar.chaos.client import client_session, request_body
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 from sglang_kevlar.verify.load.streams import CompactStream, Stream, random_prompt
 from stream_timing import Load
@@ -38,11 +39,17 @@ from stream_timing import Load
 from kevlar_testing import warm
 from kevlar_testing.e2e import planted_hangs
 from kevlar_testing.e2e.images import about, png
+from kevlar_testing.e2e.pods import running_siblings
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.ports import free_port
 
-SYSTEMS = {"server": "two replicas", "relay": "router, relay mode", "token": "router, token mode"}
+SYSTEMS = {
+    "server": "two replicas",
+    "siblings": "two siblings",
+    "relay": "router, relay mode",
+    "token": "router, token mode",
+}
 PLACES, VOCABULARY = 10, 2000
 FLAGS = ("--sleep-on-idle", "--max-running-requests", str(PLACES), "--served-model-name", "model")
 #: A hang ends before its verdict, so that no replica has to restart.
@@ -93,8 +100,9 @@ def longest_wait_s(stream: Stream, after: float) -> float:
 
 
 class Bench:
-    def __init__(self, server: Server, session: aiohttp.ClientSession, hangs: Path) -> None:
-        self._server = server
+    def __init__(self, servers: list[Server], session: aiohttp.ClientSession, hangs: Path) -> None:
+        self._servers = servers
+        self._turns = itertools.cycle(servers)
         self._session = session
         self._hangs = hangs
         self._chance = random.Random(0)
@@ -103,7 +111,7 @@ class Bench:
         self._baselines: dict[tuple[int, int], list[int]] = {}
 
     def _start(self, stream: Stream) -> Stream:
-        self._tasks.append(asyncio.create_task(stream.run(self._session, self._server.url)))
+        self._tasks.append(asyncio.create_task(stream.run(self._session, next(self._turns).url)))
         return stream
 
     def _short(self, prompt_tokens: int = 100, new_tokens: int = 20) -> Stream:
@@ -137,7 +145,7 @@ class Bench:
         self._baselines |= {(case.prompt_tokens, n): each.event(-1)["output_ids"] for n, each in streams.items()}
 
     async def _begin(self, case: Case) -> list[Stream]:
-        load = Load(self._session, self._server.url)
+        load = Load(self._session, self._servers[0].url)
         load.streams = [self._stream(case, number) for number in range(case.streams)]
         await load.wait_for_tokens(15)
         for _ in range(8 if case.streams == 2 * PLACES else 0):  # both replicas have a queue
@@ -146,7 +154,8 @@ class Bench:
         return load.streams
 
     async def measure(self, case: Case) -> dict[str, Any]:
-        await asyncio.to_thread(self._server.wait_ready)
+        for server in self._servers:
+            await asyncio.to_thread(server.wait_ready)
         await self._record_baselines(case)
         streams, arrivals, moved = await self._begin(case), [], self._moved()
         with planted_hangs.hang(self._hangs, case.place, case.everywhere) as has_begun:
@@ -179,16 +188,21 @@ class Bench:
         }
 
     def _moved(self) -> int:
-        return sum(each["redirected"] for each in self._server.status()["failovers"])
+        return sum(each["redirected"] for server in self._servers for each in server.status()["failovers"])
 
 
 @contextlib.contextmanager
-def serving(system: str, args: argparse.Namespace, folder: Path, hangs: Path) -> Iterator[Server]:
+def serving(system: str, args: argparse.Namespace, folder: Path, hangs: Path) -> Iterator[list[Server]]:
+    """Yields what clients talk to, in turn."""
     env = {pacing.VARIABLE: args.pace, NO_SLOW_DETECTION_ENVIRONMENT: "0", planted_hangs.VARIABLE: str(hangs)}
     with contextlib.ExitStack() as stack:
+        ours = env | {warm.BROKEN: "with_planted_hangs"}
         if system == "server":
-            env[warm.BROKEN] = "with_planted_hangs"
-            yield stack.enter_context(Server(args.model, folder / "server.log", *FLAGS, env=env))
+            yield [stack.enter_context(Server(args.model, folder / "server.log", *FLAGS, env=ours))]
+            return
+        if system == "siblings":
+            ours[keys.ENVIRONMENT] = keys.generate()
+            yield [pod.server for pod in stack.enter_context(running_siblings(2, args.model, folder, *FLAGS, env=ours))]
             return
         logs = [folder / f"{system}-worker{n}.log" for n in range(2)]
         workers = [SglangWorker(args.model, free_port(), log, *FLAGS, env=env, usual=()) for log in logs]
@@ -197,17 +211,19 @@ def serving(system: str, args: argparse.Namespace, folder: Path, hangs: Path) ->
         for worker in workers:
             worker.wait_ready()
         urls = [worker.url for worker in workers]
-        yield stack.enter_context(Server(None, folder / f"{system}.log", "--router-mode", system, behind=urls, env=env))
+        router = Server(None, folder / f"{system}.log", "--router-mode", system, behind=urls, env=env)
+        yield [stack.enter_context(router)]
 
 
 async def run(system: str, args: argparse.Namespace, folder: Path, values: list[dict[str, Any]]) -> None:
     (hangs := folder / f"{system}-hangs").mkdir(exist_ok=True)
-    with serving(system, args, folder, hangs) as server:
+    with serving(system, args, folder, hangs) as servers:
         async with client_session() as session:
-            bench, is_warm = Bench(server, session, hangs), False
+            bench, is_warm = Bench(servers, session, hangs), False
             for name in (each for each in CASES if each in args.cases):
-                if not is_warm and (is_warm := name != "new-shape"):
+                if not is_warm and name != "new-shape":
                     await bench.warm_up()
+                    is_warm = True
                 values.append({"system": system, "case": name, **await bench.measure(CASES[name])})
                 print(values[-1], file=sys.stderr, flush=True)
 
@@ -231,7 +247,7 @@ def main() -> None:
     parser.add_argument("--pace", default="slowdown=1,load_s=0.1", help=f"the value of {pacing.VARIABLE}")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=[*SYSTEMS])
     parser.add_argument("--cases", nargs="+", choices=CASES, default=[*CASES])
-    parser.add_argument("--logs", type=Path, help="a folder in which to keep the servers' logs")
+    parser.add_argument("--logs", type=Path, help="an empty folder in which to keep the servers' logs")
     args = parse_with_quick(parser, systems=["server"], cases=["scheduling"])
     exit_on_sigterm()
     args.model = args.model or make_model("vision")
