@@ -13,6 +13,7 @@ from sglang_kevlar.core.context_limits import ContextNeed
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Attempt, Entry
+from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.observability.metrics import RelayReason
 from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.http_request import HttpRequest
@@ -113,6 +114,12 @@ class RelayedRequest(InFlight):
         if stream is None or facts is None or stream.settings.exact_only:
             return self.migrates_without_loss
         return stream.is_recorded and stream.why_unprotected(facts) is None
+
+    @property
+    def resume_kind(self) -> ResumeKind:
+        kind, stream, facts = super().resume_kind, self.stream, self.first_facts
+        is_replayed = kind is ResumeKind.APPROXIMATE and stream and facts and stream.prefers_replay(facts)
+        return ResumeKind.UNSAFE if is_replayed else kind
 
     @property
     def may_be_sent_again(self) -> bool:

@@ -232,6 +232,8 @@ class WorkerClient:
         """
         channel, prompt = self._channel, self._prompt
         channel.prompt_tokens[self._rid] = prompt.tokens
+        if prompt.has_media:
+            channel.with_media.add(self._rid)
         channel.tokens_to_encode += prompt.tokens
         rank = channel.choose_rank(prompt.tokens, lambda: prompt.blocks) if path in _GENERATION_PATHS else None
         pairs = channel.pairs if runs_model(method, path) else None

@@ -1,7 +1,7 @@
 """Polls one epoch of an external worker, and says when the worker is suspect or lost.
 
 A cheap request every second shows that its HTTP server responds. The tokens of its requests show that its scheduler
-makes progress (`silence`).
+makes progress: its requests leave after seconds (`stall_watch`), and it is lost much later (`silence`).
 
 A worker that runs SGLang-Kevlar outlives its replicas, and says in ``/ready`` that it has none. It is then lost as soon
 as another worker serves. Until then its requests stay, because it has their KV. A request that the router cannot resume
@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import msgspec
 
@@ -33,6 +33,7 @@ from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.model_info import MODEL_INFO_PATHS, ModelInfo, ModelWatch
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.silence import WorkerPoll, WorkerSilence
+from sglang_kevlar.router.workers.stall_watch import IDLE_LOOK_INTERVAL_S, LOOK_INTERVAL_S, StallWatch, WorkerLook
 from sglang_kevlar.router.workers.table import ExternalWorker
 from sglang_kevlar.router.workers.worker_channel import WorkerChannel
 
@@ -114,9 +115,14 @@ class WorkerMonitor:
         self.paused_since: float | None = None
         #: Whether the worker says that it has no replica.
         self.lacks_replica = False
-        #: Asks the worker for a token while `WorkerSilence.needs_probe`.
+        #: Asks the worker for a token while `silence` or `_stalls` needs that.
         self.probe: asyncio.Task[None] | None = None
         self.passed_probes = 0
+        self._stalls = StallWatch(facts.info.get("chunked_prefill_size") or 0, clock.monotonic())
+        #: Whether ``/ready`` last said no, as it does from the first moment of a pause.
+        self._says_unready = False
+        #: `_may_be_silent` at the last poll
+        self._is_excused = False
         #: The router's own trouble at the last poll; empty if it had none.
         self._own_trouble = ""
         #: Monotonic time of the last poll that was not refused, or at which new tokens had arrived.
@@ -188,7 +194,8 @@ class WorkerMonitor:
             silent_for = silent_for + elapsed if silent and poll.tokens == tokens else 0.0
             if poll.tokens != tokens:
                 self.paused_since = None
-            if self._may_be_silent(now):
+            self._is_excused = self._may_be_silent(now)
+            if self._is_excused:
                 self.silence = WorkerSilence(self._args)
             tokens = poll.tokens
             just_sent = channel.tokens_to_encode - encoded[0] if channel else 0
@@ -206,6 +213,39 @@ class WorkerMonitor:
                 return Loss("network", self._why_nameless(), now)
             self._on_suspicion(self._suspicion(silent))
 
+    async def watch_for_stalls(self) -> NoReturn:
+        """Tell the core when the worker stalls, and when it recovers. This sends nothing but a probe."""
+        # The silence of a prefill or decode worker may be due to its partner.
+        if not self._args.detects_slow_groups or self.facts.worker_type:
+            await asyncio.Event().wait()
+        while True:
+            is_active = self._stalls.quiet_s > POLL_INTERVAL_S or (self.channel is not None and self.channel.running)
+            await asyncio.sleep(LOOK_INTERVAL_S if is_active else IDLE_LOOK_INTERVAL_S)
+            if (channel := self.channel) is None:
+                continue
+            watch, now = channel.lifecycle.watch, clock.monotonic()
+            self._stalls.look(self._look_at(channel), now)
+            watch.quiet.note(self._stalls.quiet_s, now)
+            if self.probe is None or not self._needs_probe:  # only a poll repeats a probe that has failed
+                self._update_probe(channel)
+            if watch.stall != self._stalls.stall:
+                watch.stall = self._stalls.stall
+                self._on_suspicion(self._suspicion(self._why_silent))
+
+    def _look_at(self, channel: WorkerChannel) -> WorkerLook:
+        is_unseen = bool(self._why_silent or self._own_trouble) or self._was_throttled
+        return WorkerLook(
+            outputs=channel.tokens + self.passed_probes,
+            loads=channel.loads,
+            has_streams=channel.has_streams,
+            prompts=channel.prompt_tokens,
+            has_media=any(rid in channel.prompt_tokens for rid in channel.with_media),
+            is_shared=channel.lifecycle.foreign_requests > 0,
+            is_probed=self.probe is not None and not self.probe.done(),
+            prefill_token_s=channel.lifecycle.prefill_time.token_s,
+            may_stall=not (is_unseen or self._says_unready or self._is_excused),
+        )
+
     def _interval_s(self, silent_for: float) -> float:
         return FAST_POLL_INTERVAL_S if silent_for and not self._was_throttled else POLL_INTERVAL_S
 
@@ -219,7 +259,9 @@ class WorkerMonitor:
         return self._why_silent
 
     def _suspicion(self, silent: str) -> str:
-        return self._why_nameless() or silent or self._model_watch.suspicion or self.silence.suspicion or self.unready
+        stalled = "" if self._stalls.stall is None else f"{self.http.url} has stalled"
+        hangs = self.silence.suspicion or stalled
+        return self._why_nameless() or silent or self._model_watch.suspicion or hangs or self.unready
 
     def _why_nameless(self) -> str:
         return f"the host name of {self.http.url} no longer exists" if self.http.host.is_gone else ""
@@ -261,6 +303,7 @@ class WorkerMonitor:
                 continue
             if status == 429:
                 continue
+            self._says_unready = status == 503
             self.lacks_replica = lost_for_s is not None
             if lost_for_s is None:
                 await self._explain_readiness(status)
@@ -310,16 +353,25 @@ class WorkerMonitor:
 
     def _judge_scheduler(self, channel: WorkerChannel, poll: WorkerPoll, now: float) -> Loss | None:
         """Act on what a poll shows of the worker's scheduler. Returns the loss if the scheduler hangs."""
+        if self._stalls.stall is not None:  # it owes a token, even if its requests have left
+            poll = poll._replace(requests=max(1, poll.requests))
         loss, silent_requests = self.silence.look(poll, now)
         if loss is not None:
             certain_since = loss.certain_since if self.paused_since is None else self.paused_since
             return Loss(loss.kind, f"{self.http.url}: {loss.cause}", loss.since, certain_since)
         channel.report_silent(silent_requests)
-        if not self.silence.needs_probe:
+        self._update_probe(channel)
+        return None
+
+    @property
+    def _needs_probe(self) -> bool:
+        return self.silence.needs_probe or self._stalls.needs_probe
+
+    def _update_probe(self, channel: WorkerChannel) -> None:
+        if not self._needs_probe:
             self.stop_probe()
         elif self.probe is None or self.probe.done():
             self.probe = asyncio.ensure_future(self._probe_for_token(channel))
-        return None
 
     async def _poll(self, responds: bool) -> WorkerPoll:
         channel = self.channel

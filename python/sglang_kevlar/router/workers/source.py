@@ -307,6 +307,7 @@ class ExternalWorkers(GroupSource):
             self._wait_for_other_model(g, model_watch),
             monitor.poll_until_lost(),
             monitor.poll_readiness(),
+            monitor.watch_for_stalls(),
         )
         watches = [asyncio.ensure_future(watch) for watch in detectors]
         subscriptions = self._subscribe_to_kv_events(g, lifecycle)

@@ -17,8 +17,9 @@ from sglang_kevlar.core.stall import LONG_STALL_S, Stall, stall_limit_s
 from sglang_kevlar.core.step_times import StepCounters
 from sglang_kevlar.router.workers.silence import RankLoad
 
-#: seconds between two looks at a worker that has requests, or is quiet
+#: seconds between two looks at a worker that has requests or is quiet, and at another one
 LOOK_INTERVAL_S = 0.2
+IDLE_LOOK_INTERVAL_S = 0.5
 #: The gap between two looks counts only up to this limit, so a stalled router raises no false alarm.
 MAX_LOOK_GAP_S = 1.0
 #: A worker has had its probe for this long when it counts as stalled.

@@ -96,6 +96,8 @@ class WorkerChannel(QueuedChannel):
         self._background_tasks: set[asyncio.Task[None]] = set()
         #: Tokens to prefill for each request that has produced no output yet.
         self.prompt_tokens: dict[str, int] = {}
+        #: The requests whose prompts have media.
+        self.with_media: set[str] = set()
         #: Requests that the worker has accepted and that have no output yet, with the callback that reports each as
         #: started. None once it was called.
         self._accepted: dict[str, Callable[[], object] | None] = {}
@@ -209,6 +211,7 @@ class WorkerChannel(QueuedChannel):
         self._runs.pop(rid, None)
         self._own_runs.pop(rid, None)
         self.prompt_tokens.pop(rid, None)
+        self.with_media.discard(rid)
         self._accepted.pop(rid, None)
         self.output_limits.pop(rid, None)
         self.paused.discard(rid)
@@ -335,6 +338,11 @@ class WorkerChannel(QueuedChannel):
     def watched(self) -> dict[Hashable, RequestPoll]:
         watches = (watch for watch in self._watches if watch.rid not in self.paused)
         return {watch: RequestPoll(watch.outputs(), watch.is_streamed, watch.rank) for watch in watches}
+
+    @property
+    def has_streams(self) -> bool:
+        """Whether a try gets each token as it is generated, and has had one."""
+        return any(each.is_streamed and each.rid not in self.paused and each.outputs() for each in self._watches)
 
     def report_silent(self, silent: Mapping[Any, float]) -> None:
         """``silent``: `silence.Verdict.silent`."""

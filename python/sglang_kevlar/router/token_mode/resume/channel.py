@@ -27,8 +27,10 @@ from sglang.srt.managers.load_snapshot import LoadSnapshot
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.faults import Fault
-from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.group_source import CannotSendError, Channel
+from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.prefix_index import block_hashes
+from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.router.shared.errors import CannotResumeError
 from sglang_kevlar.router.token_mode.resume import batches
 from sglang_kevlar.router.token_mode.resume.body import asked, explicit
@@ -47,6 +49,7 @@ from sglang_kevlar.router.workers.senders import is_document
 from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel, WorkerEpoch
 from sglang_kevlar.runtime.monitor.loads import together
 from sglang_kevlar.server.fast_path import FastPathWriter
+from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.worker.messages import StartedReqOutput, resume_of
 
 logger = logging.getLogger(__name__)
@@ -132,6 +135,22 @@ class ExternalWorkerChannel(WorkerChannel):
         if isinstance(message, _CONTROL):
             return None
         return f"{self.http.url} is an external worker; send {type(message).__name__} to it directly"
+
+    def resume_kind(self, request: InFlight) -> ResumeKind:
+        if not isinstance(request, SglangRequest) or not isinstance(request.message, TokenizedGenerateReqInput):
+            return ResumeKind.EXACT
+        tokens = list(request.entry.delivered)
+        try:
+            body = asked(request.message, self._shared.original(request.attempt.wire_rid).parsed, self.server)
+            segment = next_segment(request.message, body, tokens, self._shared.model, self.server)
+        except (CannotResumeError, CannotSendError):
+            return ResumeKind.UNSAFE
+        except Exception:  # the request's own attempt would report that to its client
+            logger.exception("Cannot tell how %s would resume request %r", self.http.url, request.entry.rid)
+            return ResumeKind.UNSAFE
+        if segment.offset < len(tokens) or (segment.approximate and self._shared.exact_only):
+            return ResumeKind.UNSAFE
+        return ResumeKind.APPROXIMATE if segment.approximate else ResumeKind.EXACT
 
     def send(self, message: Any) -> None:
         if self.closed:
@@ -242,6 +261,8 @@ class ExternalWorkerChannel(WorkerChannel):
         """Run one segment. Returns whether the whole response has finished."""
         rid = response.message.rid
         self.prompt_tokens[rid] = len(response.message.input_ids or ()) + segment.offset
+        if response.message.mm_inputs is not None:
+            self.with_media.add(rid)
         # A response that no other worker could resume is requested unstreamed, so it can restart until it is complete.
         body = {**segment.body, "rid": wire_rid, "stream": response.message.stream}
         params = body["sampling_params"] = explicit(body["sampling_params"], self.server)
