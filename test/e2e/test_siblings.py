@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import re
+import signal
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import httpx
 import pytest
 
+from kevlar_testing.certificates import certificate
 from kevlar_testing.e2e.audits import ctl
 from kevlar_testing.e2e.logprobs import LOGPROB_TOLERANCE, largest_difference, scored
-from kevlar_testing.e2e.pods import KevlarPod, running_siblings
+from kevlar_testing.e2e.pods import KevlarPod, lenders_in, running_siblings, wait_for_siblings
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
-from kevlar_testing.e2e.token_requests import RECOMPUTED, flush, request, run_all, tokens
+from kevlar_testing.e2e.token_requests import RECOMPUTED, flush, request, run_all, tokens, update
+from kevlar_testing.ports import free_port
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.config import keys
 
 pytestmark = pytest.mark.gate
+slow = pytest.mark.slow
 
 CLUSTER_KEY = {keys.ENVIRONMENT: keys.generate()}
 
@@ -67,3 +77,218 @@ def test_a_pod_without_a_replica_serves_through_its_sibling(pods: list[KevlarPod
     assert record["borrowed"] == {lender.status()["siblings"]["name"]: 2}
     assert (lender.status()["failovers"], len(lender.status()["groups"])) == ([], 1)
     assert lender.log.read_text().count("POST /sibling") == 1
+
+
+# ---- admin calls and shutdowns, on either side
+
+LONG = request(tokens(100, 2), 1500)
+
+
+def post(server: Server, path: str, **body: object) -> None:
+    httpx.post(server.url + path, json=body, timeout=120).raise_for_status()
+
+
+def count(server: Server, side: str) -> int:
+    return sum(row["requests"] for row in server.status()["siblings"][side])
+
+
+@contextlib.contextmanager
+def borrowed_stream(pods: list[KevlarPod], case=LONG) -> Iterator[Streams]:
+    """A stream of the first pod runs on the second. The first one's replica returns when the block ends."""
+    wait_for_siblings(pods)
+    streams = Streams(pods[0].server, [case])
+    streams.wait(20)
+    with pods[0].faults.slow_restarts():
+        pods[0].kill_rank()
+        eventually(streams.moved, 60)
+        yield streams
+
+
+@pytest.fixture(scope="module")
+def baseline(pods: list[KevlarPod]) -> list[list[int]]:
+    return LONG.run(pods[1].url).token_ids
+
+
+@slow
+@pytest.mark.parametrize(
+    ("path", "body", "undo"),
+    [
+        ("/pause_generation", {"mode": "abort"}, "/continue_generation"),
+        ("/pause_generation", {"mode": "in_place"}, "/continue_generation"),
+        ("/release_memory_occupation", {}, "/resume_memory_occupation"),
+        ("/kevlar/groups/0/drain", {}, "/kevlar/groups/0/undrain"),
+        ("/abort_request", {"abort_all": True}, None),
+        ("/flush_cache", {}, None),
+    ],
+)
+def test_a_lender_hands_requests_back_before_an_admin_call(pods, baseline, path: str, body: dict, undo) -> None:
+    borrower, lender = (pod.server for pod in pods)
+    with borrowed_stream(pods) as streams:
+        post(lender, path, **body)
+        if undo is not None:
+            borrower.wait(lambda status: status["held"] == 1 and not lenders_in(status), "the hand-back", 30)
+            assert count(lender, "lends_to") == 0 and lender.status()["siblings"]["why_not_lending"]
+            post(lender, undo)
+        (answer,) = streams.answers()
+    assert answer.token_ids == baseline and answer.redirects >= 2
+
+
+@slow
+@pytest.mark.parametrize("body", [{"abort_all": True}, {"rid": "long"}])
+def test_a_borrowers_abort_reaches_its_lent_request(pods: list[KevlarPod], baseline, body: dict) -> None:
+    borrower, lender = (pod.server for pod in pods)
+    with borrowed_stream(pods, request(tokens(100, 2), 1500, rid="long")) as streams:
+        post(borrower, "/abort_request", **body)
+        (answer,) = streams.answers()
+        lender.wait_idle()
+    (output,) = answer.token_ids
+    assert "abort" in str(answer.finish) and output == baseline[0][: len(output)] and len(output) < 1500
+
+
+@slow
+def test_a_borrowers_pause_stops_its_lent_request(pods: list[KevlarPod], baseline) -> None:
+    borrower, lender = (pod.server for pod in pods)
+    with borrowed_stream(pods) as streams:
+        post(borrower, "/pause_generation", mode="in_place")
+        lender.wait_idle()
+        assert borrower.status()["held"] == 1 and borrower.status()["siblings"]["why_not_borrowing"] == "it is paused"
+        post(borrower, "/continue_generation")
+        assert streams.answers()[0].token_ids == baseline
+
+
+@slow
+def test_a_drained_pod_lends_its_stream_and_gets_it_back_if_the_sibling_cannot_keep_it(pods, baseline) -> None:
+    borrower, lender = (pod.server for pod in pods)
+    wait_for_siblings(pods)
+    streams = Streams(borrower, [LONG])
+    streams.wait(20)
+    post(borrower, "/kevlar/groups/0/drain?grace=0")
+    eventually(streams.moved, 60)
+    assert count(lender, "lends_to") == 1
+    post(lender, "/pause_generation", mode="abort")
+    assert streams.answers()[0].token_ids == baseline
+    post(lender, "/continue_generation")
+    post(borrower, "/kevlar/groups/0/undrain")
+
+
+@slow
+def test_new_requests_are_a_pods_own_again_when_its_replica_is_back(pods: list[KevlarPod]) -> None:
+    borrower, lender = (pod.server for pod in pods)
+    with borrowed_stream(pods, request(tokens(100, 3), 100)) as streams:
+        streams.answers()
+    borrower.wait_ready()
+    own = Streams(borrower, [LONG])
+    own.wait(5)
+    assert (borrower.group(0)["running"], count(borrower, "borrows_from"), lender.group(0)["running"]) == (1, 0, 0)
+    post(borrower, "/abort_request", abort_all=True)
+    own.answers()
+
+
+@slow
+def test_a_pod_with_updated_weights_neither_lends_nor_borrows(models: Path, tmp_path: Path, other_weights) -> None:
+    with running_siblings(2, models / "llama-f32", tmp_path, env=CLUSTER_KEY) as pods:
+        first, second = (pod.server for pod in pods)
+        expected = LONG.run(first.url)
+        with borrowed_stream(pods) as streams:
+            update(second, other_weights)
+            first.wait(lambda status: status["held"] == 1, "the hand-back", 30)
+            assert "changed at run time" in first.status()["siblings"]["borrows_from"][0]["reason"]
+        assert streams.answers()[0].token_ids == expected.token_ids
+        for server in (first, second):
+            server.wait(lambda status: status["groups"][0]["shadow"]["to"] == 0, "a link to its own store", 30)
+        with pods[1].faults.slow_restarts():
+            pods[1].kill_rank()
+            assert request(tokens(10, 4), 4).run(second.url).status == 503
+            assert "changed at run time" in second.status()["siblings"]["why_not_borrowing"]
+
+
+@slow
+def test_after_sigterm_a_lender_hands_back_and_a_borrower_finishes_its_streams(models: Path, tmp_path: Path) -> None:
+    with running_siblings(3, models / "llama-f32", tmp_path, env={"SGLANG_CPU_PACE": "slowdown=0.3,load_s=0"}) as pods:
+        borrower = pods[0].server
+        with borrowed_stream(pods) as streams:
+            lender = next(pod.server for pod in pods[1:] if count(pod.server, "lends_to"))
+            borrower.process.send_signal(signal.SIGTERM)
+            began = time.monotonic()
+            assert lender.stop() == 0
+            (answer,) = streams.answers()
+            assert time.monotonic() - began > 6, "without siblings, the drain would have been cut after 5 s"
+            assert (len(answer.token_ids[0]), answer.redirects, borrower.process.wait(60)) == (1500, 2, 0)
+
+
+@slow
+def test_a_pod_gives_up_on_a_replica_that_cannot_start_once_its_borrowed_stream_has_ended(models, tmp_path) -> None:
+    with running_siblings(2, models / "llama-f32", tmp_path, env={"SGLANG_CPU_PACE": "slowdown=1,load_s=0"}) as pods:
+        borrower = pods[0].server
+        with borrowed_stream(pods) as streams:
+            while "so that the platform replaces this launch" not in borrower.log.read_text():
+                for waiting in (tmp_path / "pod0").glob("waits *"):
+                    waiting.unlink()
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(int(waiting.name.split()[1]), signal.SIGKILL)
+                time.sleep(0.005)
+            assert streams.token_counts() < [1500]
+            assert len(streams.answers()[0].token_ids[0]) == 1500
+            assert borrower.process.wait(60) == 1
+
+
+# ---- other flags
+
+
+@slow
+@pytest.mark.parametrize(
+    "server_flags", [("--tokenizer-worker-num", "2"), ("--enable-http2",)], ids=lambda each: each[0]
+)
+def test_siblings_work_with_tls_an_admin_port_and_an_api_key(models: Path, tmp_path: Path, server_flags) -> None:
+    certificate_file, key_file = certificate(tmp_path)
+    ports = [(free_port(), free_port()) for _ in range(2)]
+    flags = ["--siblings", ",".join(f"localhost:{port}" for port, _ in ports), *server_flags]
+    flags += ["--ssl-certfile", certificate_file, "--ssl-keyfile", key_file, "--api-key", "secret"]
+    with contextlib.ExitStack() as stack:
+        client = stack.enter_context(
+            httpx.Client(verify=False, headers={"authorization": "Bearer secret"}, timeout=120)
+        )
+        pods = []
+        for number, (port, admin_port) in enumerate(ports):
+            own = "--admin-port", str(admin_port)
+            pods.append(KevlarPod(models / "llama-f32", tmp_path / f"pod{number}", *flags, *own, port=port))
+            stack.callback(pods[-1].stop)
+        urls, admin_urls = ([f"https://127.0.0.1:{each[at]}" for each in ports] for at in (0, 1))
+
+        def status(number: int) -> dict:
+            with contextlib.suppress(httpx.HTTPError):
+                return client.get(f"{admin_urls[number]}/kevlar/status").json()
+            return {"siblings": {"borrows_from": []}}
+
+        eventually(lambda: all(lenders_in(status(number)) for number in (0, 1)), 300, pods[0].server.log_end)
+        assert status(0)["siblings"]["key"] == "API key"
+        expected, events = LONG.run(urls[0], client=client), [[] for _ in range(4)]
+        threads = stack.enter_context(ThreadPoolExecutor(4))
+        answers = [threads.submit(LONG.run, urls[0], client=client, events=each) for each in events]
+        eventually(lambda: min(map(len, events)) > 20, 120)
+        stack.enter_context(pods[0].faults.slow_restarts())
+        os.kill(status(0)["groups"][0]["pids"]["ranks"][0], signal.SIGKILL)
+        eventually(lambda: [row["requests"] for row in status(1)["siblings"]["lends_to"]] == [4], 60)
+        client.post(f"{urls[1]}/pause_generation", json={"mode": "in_place"}).raise_for_status()
+        eventually(lambda: status(0)["held"] == 4 and not status(1)["groups"][0]["running"], 60)
+        client.post(f"{urls[1]}/continue_generation", json={}).raise_for_status()
+        assert [each.result().token_ids for each in answers] == [expected.token_ids] * 4
+
+
+@slow
+def test_a_pod_with_other_flags_is_not_used_and_the_status_names_the_flag(models: Path, tmp_path: Path) -> None:
+    ports = [free_port(), free_port()]
+    env = {"SGLANG_KEVLAR_SIBLINGS": ",".join(f"127.0.0.1:{port}" for port in ports)}
+    with contextlib.ExitStack() as stack:
+        pods = []
+        for port, length in zip(ports, ("1024", "2048"), strict=True):
+            folder = tmp_path / length
+            pods.append(KevlarPod(models / "llama-f32", folder, "--context-length", length, env=env, port=port))
+            stack.callback(pods[-1].stop)
+        server = pods[0].server
+        server.wait(lambda status: "context_length" in str(status["siblings"]["unused"]), "the other flag")
+        assert "context_length: 1024 here, 2048 there" in ctl(server, "status").stdout
+        log = server.log.read_text()
+        assert (
+            "Siblings cannot prove who they are" in log and "KV stays on this server (there is no cluster key)" in log
+        )
