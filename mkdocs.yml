@@ -34,6 +34,7 @@ nav:
       - Docker: getting-started/docker.md
   - Deploy:
       - Run a server: guides/run-a-server.md
+      - Let pods cover for each other: guides/siblings.md
       - Use the router: guides/router.md
       - Migrate from sglang-router: guides/migrate-from-sglang-router.md
       - Run on multiple hosts: guides/multi-host.md

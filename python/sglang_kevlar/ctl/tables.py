@@ -202,7 +202,15 @@ def format_failovers(failovers: Sequence[Json]) -> str:
         return "none"
     head = ["TIME", "GROUP", "CAUSE", "DETECTION", "MIGRATED", "RECOMPUTED", "REUSED", "STALL P50", "MAX"]
     head += ["ERRORS", "ABORTED", "RECOVERY"]
-    return _table(head, [_failover(failover) for failover in failovers])
+    return "\n".join([_table(head, [_failover(failover) for failover in failovers]), *_borrowed(failovers)])
+
+
+def _borrowed(failovers: Sequence[Json]) -> list[str]:
+    return [
+        f"{_cell(failover.get('at'))}: {_cell(requests)} resumed on sibling {_cell(name, 80)}"
+        for failover in failovers
+        for name, requests in failover.get("borrowed", {}).items()
+    ]
 
 
 def _failover(failover: Json) -> list[str]:
