@@ -282,7 +282,7 @@ class Paths:
         self.versions = f"{run_dir}/versions.json"
         #: The current external workers. Written once a worker is added or removed at run time.
         self.servers = f"{run_dir}/servers.json"
-        #: Sockets at which this frontend receives, from sibling frontends: RPC calls, records of resumable streams, and
+        #: Sockets at which this frontend receives, from other frontends: RPC calls, records of resumable streams, and
         #: forwarded HTTP requests.
         self.calls = f"{run_dir}/frontend{frontend}.calls"
         self.peers = f"{run_dir}/frontend{frontend}.peers"

@@ -23,7 +23,7 @@ from sglang_kevlar.server.endpoints import first_success
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fan_out import RefusedCallError
 from sglang_kevlar.server.group_admin import GroupAdmin
-from sglang_kevlar.server.plugin import Rollout, ServerPlugin, Siblings
+from sglang_kevlar.server.plugin import OtherFrontends, Rollout, ServerPlugin
 from sglang_kevlar.server.saved_drains import SavedDrains
 from sglang_kevlar.upstream import hub
 from sglang_kevlar.upstream.adapter import frontend_api
@@ -40,7 +40,7 @@ class AdminMixin(frontend_api.TokenizerManager):
     groups: WorkerGroups
     failover: SglangFailover
     admin: GroupAdmin
-    others: Siblings | None
+    others: OtherFrontends | None
     rolling: Rollout
     saved_drains: SavedDrains
     _local_groups: LocalGroups

@@ -70,7 +70,7 @@ class StartupWatch(Protocol):
     def close(self) -> None: ...
 
 
-class Siblings(Protocol):
+class OtherFrontends(Protocol):
     """The other frontends of this launch. Only the first frontend sends control requests to the worker groups."""
 
     is_first: bool
@@ -135,7 +135,7 @@ class ServerPlugin:
     def attach(self, frontend: Frontend) -> None:
         """All parts of the frontend exist, and nothing runs yet."""
 
-    def siblings(self) -> Siblings | None:
+    def other_frontends(self) -> OtherFrontends | None:
         """Called once, after all plugins are attached. The first result is used."""
         return None
 

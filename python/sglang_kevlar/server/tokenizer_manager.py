@@ -176,7 +176,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         )
         for plugin in self.plugins:
             plugin.attach(frontend)
-        self.others = first_result(plugin.siblings() for plugin in self.plugins)
+        self.others = first_result(plugin.other_frontends() for plugin in self.plugins)
         self.rolling = first_result(plugin.rollout() for plugin in self.plugins) or Rollout()
 
     # ---- in place of SGLang's sockets ----------------------------------------------------------------------------

@@ -19,7 +19,7 @@ from sglang_kevlar.upstream import hub
 from sglang_kevlar.weights import control_guards
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests
 from sglang_kevlar.weights.rolling_state import RollingState
-from sglang_kevlar.weights.rolling_update import RollingUpdater, WeightSiblings
+from sglang_kevlar.weights.rolling_update import RollingUpdater, WeightFrontends
 from sglang_kevlar.weights.trainer_groups import ProcessGroups
 from sglang_kevlar.weights.update_log import UpdateLog
 from sglang_kevlar.weights.version_gate import PolicyVersions
@@ -47,7 +47,7 @@ class WeightsAdmin:
         #: held during an update that the frontend begins and ends on behalf of a trainer (`weights.control_calls`)
         self.implicit_update_lock = asyncio.Lock()
         #: None if this is the only frontend of its launch
-        self.others: WeightSiblings | None = None
+        self.others: WeightFrontends | None = None
         self.rolling: RollingState = self._rolling_weights()
 
     def _rolling_weights(self) -> RollingUpdater:
@@ -56,8 +56,8 @@ class WeightsAdmin:
             self._failover, self._groups, self.control, self.changes, timeout, self.name_weights, self.others
         )
 
-    def share_with(self, others: WeightSiblings, follower: RollingState | None) -> None:
-        """Coordinate all updates with the sibling frontends of this launch. Call this before the frontend starts.
+    def share_with(self, others: WeightFrontends, follower: RollingState | None) -> None:
+        """Coordinate all updates with the other frontends of this launch. Call this before the frontend starts.
 
         ``follower`` tracks the rolling updates of the first frontend, and is None in that frontend.
         """

@@ -54,7 +54,7 @@ class RollingState(Rollout):
         return None
 
     def progress(self) -> Progress | None:
-        """What the sibling frontends must know about an update that this frontend runs."""
+        """What the other frontends must know about an update that this frontend runs."""
         return None
 
     def _fit(self) -> list[Channel]:

@@ -21,7 +21,7 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 from sglang_kevlar.server.control_requests import NO_REPLY_MARKER, spoiled
-from sglang_kevlar.server.plugin import Siblings
+from sglang_kevlar.server.plugin import OtherFrontends
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests
 from sglang_kevlar.weights.rolling_plan import (
     Done,
@@ -48,8 +48,8 @@ POLL_INTERVAL_S = 0.05
 ABORT_TIMEOUT_S = 30.0
 
 
-class WeightSiblings(Siblings, Protocol):
-    """What weight updates need from the sibling frontends of this launch."""
+class WeightFrontends(OtherFrontends, Protocol):
+    """What weight updates need from the other frontends of this launch."""
 
     @property
     def changing(self) -> bool:
@@ -62,7 +62,7 @@ class WeightSiblings(Siblings, Protocol):
         """Call a method in all other frontends."""
 
     async def have_all_catch_up(self) -> InUse:
-        """Make the sibling frontends apply all updates. Returns their remaining use of the old weights."""
+        """Make the other frontends apply all updates. Returns their remaining use of the old weights."""
 
 
 class _UpdateError(Exception):
@@ -80,10 +80,10 @@ class RollingUpdater(RollingState):
         changes: UpdateLog,
         timeout: float,
         name_weights: Callable[[], None],
-        others: WeightSiblings | None = None,
+        others: WeightFrontends | None = None,
     ) -> None:
         """``control`` sends the update to a group, and ``changes`` records it. ``timeout``: seconds to wait for a
-        group. ``name_weights``: see `RollingState`. ``others``: the sibling frontends of this launch."""
+        group. ``name_weights``: see `RollingState`. ``others``: the other frontends of this launch."""
         super().__init__(failover, name_weights)
         #: the update in progress, or else the last one
         self._update: RollingUpdate | None = None
@@ -93,8 +93,8 @@ class RollingUpdater(RollingState):
         self._changes = changes
         self._timeout = timeout
         self._others = others
-        #: the sibling frontends' use of the old weights, as last reported
-        self._sibling_use = InUse()
+        #: the other frontends' use of the old weights, as last reported
+        self._others_use = InUse()
         self._grace = WEIGHTS_GRACE_S
         self._began = self._ended = 0.0
         self._activity = ""
@@ -177,14 +177,14 @@ class RollingUpdater(RollingState):
             self._control.roll_back(self._request)
         finally:
             self._end()
-            await self._sync_siblings()
+            await self._sync_others()
         if self._failure is None:
             logger.info("rolling update to %s: done after %.1f s", self._request.model_path, self._ended - self._began)
 
     async def _run_steps(self, update: RollingUpdate) -> None:
         progress = clock.monotonic()
         while True:
-            await self._sync_siblings()
+            await self._sync_others()
             step = update.next(self._serving(), self._old_requests())
             if isinstance(step, Done):
                 return
@@ -224,12 +224,12 @@ class RollingUpdater(RollingState):
         return {c.group: c.lifecycle.weights for c in fit}
 
     def _old_requests(self) -> int:
-        return self._old_requests_here() + self._sibling_use.old_requests
+        return self._old_requests_here() + self._others_use.old_requests
 
-    async def _sync_siblings(self) -> None:
-        """Report the progress to the sibling frontends, and collect their use of the old weights."""
+    async def _sync_others(self) -> None:
+        """Report the progress to the other frontends, and collect their use of the old weights."""
         if self._others is not None:
-            self._sibling_use = await self._others.have_all_catch_up()
+            self._others_use = await self._others.have_all_catch_up()
 
     def progress(self) -> Progress | None:
         update = self._update
@@ -267,7 +267,7 @@ class RollingUpdater(RollingState):
         channel.lifecycle.mark_out_of_date()
         self._connected.set_weights([channel], CHANGING)
         self._failover.route()
-        await self._sync_siblings()
+        await self._sync_others()
         reason = await self._control.take_new_weights(channel)
         if channel.lifecycle.is_over:
             self._lost_groups += 1
@@ -292,15 +292,15 @@ class RollingUpdater(RollingState):
         """Wait until the group runs no requests. Returns False if it is lost, or is needed for the old weights."""
         member = channel.group, channel.epoch
         deadline = clock.monotonic() + self._grace
-        await self._sync_siblings()
+        await self._sync_others()
         await self._failover.drainer.migrate_away(channel.group)  # regardless of the grace period
         while True:
-            await self._sync_siblings()
+            await self._sync_others()
             if channel.lifecycle.is_over:
                 return False
             if not last and not self._connected.router.with_weights(update.old):
                 return False
-            left = self._requests.journal.running_on(*member) or self._sibling_use.runs_on(channel.group)
+            left = self._requests.journal.running_on(*member) or self._others_use.runs_on(channel.group)
             if not left and not (last and self._old_requests()) and not self._control.awaits(member):
                 return True
             if clock.monotonic() > deadline + ABORT_TIMEOUT_S:
@@ -321,7 +321,7 @@ class RollingUpdater(RollingState):
         while self._old_requests() and clock.monotonic() < until:
             await self.refuse_old(None)
             await asyncio.sleep(POLL_INTERVAL_S)
-            await self._sync_siblings()  # The other frontends may have refused theirs.
+            await self._sync_others()  # The other frontends may have refused theirs.
 
     async def refuse_old(self, member: tuple[int, int] | None) -> None:
         await super().refuse_old(member)

@@ -232,7 +232,7 @@ class UpdateLog:
         self._recent: deque[tuple[Any, WeightsName]] = deque()
         #: inode and modification time of the file when it was last read
         self._file_stamp: tuple[int, int] | None = None
-        #: whether a previous or sibling frontend has left a log
+        #: whether a previous frontend, or another of this launch, has left a log
         self.inherited = self.reload_from_disk()
         #: the state before the current rolling update; None outside a rolling update
         self._old: _Changes | None = None

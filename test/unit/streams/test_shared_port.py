@@ -31,23 +31,23 @@ from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.journal import Journal, frontend_of, wire_prefix_of
 from sglang_kevlar.server.body_limit import BodyBudget
 from sglang_kevlar.server.in_flight import digest_of
-from sglang_kevlar.streams.peers.startup import start_siblings
+from sglang_kevlar.streams.peers.startup import start_on_shared_port
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.shared_port import forwarding
 from sglang_kevlar.streams.shared_port.calls import CallServer, FrontendGoneError, call, during
 from sglang_kevlar.streams.shared_port.follower import Follower
 from sglang_kevlar.streams.shared_port.forwarding import Forwarding, RouteTable
+from sglang_kevlar.streams.shared_port.frontends import SharedPortFrontends
 from sglang_kevlar.streams.shared_port.output_demux import parts_of
 from sglang_kevlar.streams.shared_port.poison import FileTrialLock
-from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.upstream.adapter import outputs_api, scheduler_api
 from sglang_kevlar.weights.update_log import UpdateLog
 
 
-def siblings_of(paths: Paths, frontends: int, dispatcher: Any = None) -> SiblingFrontends:
+def frontends_of(paths: Paths, frontends: int, dispatcher: Any = None) -> SharedPortFrontends:
     plan: Any = SimpleNamespace(frontends=frontends, kevlar=KevlarArgs())
     unused: Any = SimpleNamespace(rolling=None)
-    return SiblingFrontends(plan, paths, unused, unused, dispatcher)
+    return SharedPortFrontends(plan, paths, unused, unused, dispatcher)
 
 
 @pytest.mark.parametrize("rid", ["r", "~1~", "~x", "", "~", "~-1~"])
@@ -78,8 +78,8 @@ def test_the_verdict_of_another_frontend_clears_the_suspects_and_refuses_retries
             w.lose(0, epoch)
             await w.ready(0, epoch=epoch + 1)
         assert "a" in w.actor.dispatcher.trials
-        siblings = siblings_of(Paths(str(tmp_path)), 2, w.actor.dispatcher)
-        siblings.poison_found(digest_of(tokenized("bad", [1] * 9)), "told", [(0, 1), (0, 2)])
+        frontends = frontends_of(Paths(str(tmp_path)), 2, w.actor.dispatcher)
+        frontends.poison_found(digest_of(tokenized("bad", [1] * 9)), "told", [(0, 1), (0, 2)])
         w.submit("retry", prompt=9)
         await asyncio.sleep(0.3)
         assert w.attempt() and w.refusals() == {"retry": "poison"}
@@ -266,7 +266,7 @@ async def test_a_stalled_frontend_does_not_make_others_hold_their_requests() -> 
 
         return CallServer(paths.calls, {"ping": lambda: None, "hold": hold}.__getitem__)
 
-    async def change(others: SiblingFrontends, running: asyncio.Event, end: asyncio.Event) -> None:
+    async def change(others: SharedPortFrontends, running: asyncio.Event, end: asyncio.Event) -> None:
         async def do() -> None:
             running.set()
             await end.wait()
@@ -280,7 +280,7 @@ async def test_a_stalled_frontend_does_not_make_others_hold_their_requests() -> 
 
     async def main(directory: str) -> None:
         paths = [Paths(directory, number) for number in range(3)]
-        others = siblings_of(paths[0], 3)
+        others = frontends_of(paths[0], 3)
         stuck: list[asyncio.StreamWriter] = []
         stalled = await asyncio.start_unix_server(lambda _, writer: stuck.append(writer), paths[1].calls)
         servers = [frontend(2, paths[2], stalls_on_release=True)]
@@ -325,7 +325,7 @@ async def test_aborts_and_readiness_do_not_wait_for_a_stalled_frontend(path: str
         statuses.append(message.get("status"))
 
     paths = [Paths(str(tmp_path), number) for number in range(3)]
-    others = siblings_of(paths[0], 3)
+    others = frontends_of(paths[0], 3)
     stalled = await asyncio.start_unix_server(lambda *_: None, paths[1].passed_on)
     other = await asyncio.start_unix_server(_succeed, paths[2].passed_on)
     middleware = Forwarding(app, others, RouteTable([route], stores_responses=False), "", BodyBudget())
@@ -362,7 +362,7 @@ async def test_bodies_are_bounded_and_not_buffered_before_authentication(
     async def send(message: Any) -> None:
         statuses.append(message.get("status"))
 
-    others = siblings_of(Paths(str(tmp_path), 1), 2)
+    others = frontends_of(Paths(str(tmp_path), 1), 2)
     sessions = tmp_path / "sessions"
     sessions.touch()
     middleware = Forwarding(app, others, RouteTable([], stores_responses=False), str(sessions), BodyBudget(5000))
@@ -416,7 +416,7 @@ async def test_a_follower_out_of_file_descriptors_retries_preparing_a_group() ->
 async def test_frontends_of_one_launch_replicate_their_stream_records(tmp_path: Path) -> None:
     launch = msgspec.structs.replace(plan(KevlarArgs()), frontends=3)
     paths = [Paths(str(tmp_path), number) for number in range(3)]
-    peers = [start_siblings(launch, each, ResumableStreams(60.0, 1 << 20), None) for each in paths]
+    peers = [start_on_shared_port(launch, each, ResumableStreams(60.0, 1 << 20), None) for each in paths]
     async with asyncio.timeout(20):
         while [each["state"] for one in peers for each in one.records.status()] != ["current"] * 6:
             await asyncio.sleep(0.01)

@@ -25,7 +25,7 @@ from sglang_kevlar.streams.shared_port import calls
 from sglang_kevlar.streams.shared_port.call_table import CALLS
 from sglang_kevlar.streams.shared_port.calls import CallServer, call
 from sglang_kevlar.streams.shared_port.follower import Follower
-from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
+from sglang_kevlar.streams.shared_port.frontends import SharedPortFrontends
 from sglang_kevlar.weights import control_calls
 from sglang_kevlar.weights.rolling_plan import InUse, Progress
 
@@ -121,11 +121,11 @@ def test_arguments_and_result_round_trip(name: str, arguments: tuple[Any, ...], 
 
 
 def test_every_call_reaches_a_method_of_its_owner() -> None:
-    owners = {"siblings": SiblingFrontends, "follower": Follower, "manager": KevlarTokenizerManager}
+    owners = {"frontends": SharedPortFrontends, "follower": Follower, "manager": KevlarTokenizerManager}
     parts: Any = (SimpleNamespace(frontends=2), Paths("unused"), owners["manager"], SimpleNamespace(rolling=Follower))
-    siblings = SiblingFrontends(*parts, MagicMock())
+    frontends = SharedPortFrontends(*parts, MagicMock())
     for name, signature in CALLS.items():
-        handler = siblings._handler_of(name)
+        handler = frontends._handler_of(name)
         assert getattr(handler, "__func__", handler) is getattr(owners[signature.owner], name)
 
 

@@ -13,9 +13,9 @@ from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.rolling_weights import Control, Update, ask
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.in_flight import Call
-from sglang_kevlar.streams.shared_port import siblings
+from sglang_kevlar.streams.shared_port import frontends
 from sglang_kevlar.streams.shared_port.follower import Follower
-from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
+from sglang_kevlar.streams.shared_port.frontends import SharedPortFrontends
 from sglang_kevlar.weights.rolling_plan import InUse
 from sglang_kevlar.weights.rolling_update import RollingUpdater
 
@@ -138,9 +138,9 @@ def test_update_finishes_once_both_frontends_refuse_orphaned_requests(run: Any) 
 async def test_silent_frontend_is_assumed_to_need_the_old_weights(
     tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(siblings, "CALL_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(frontends, "CALL_TIMEOUT_S", 0.1)
     manager, weights = SimpleNamespace(is_pause=False), SimpleNamespace(rolling=SimpleNamespace(progress=lambda: None))
-    all_of_them = SiblingFrontends(SimpleNamespace(frontends=3), Paths(str(tmp_path)), manager, weights, None)
+    all_of_them = SharedPortFrontends(SimpleNamespace(frontends=3), Paths(str(tmp_path)), manager, weights, None)
     assert await all_of_them.have_all_catch_up() == InUse(0, set()), "the requests of both have ended"
     silent = await asyncio.start_unix_server(lambda reader, writer: asyncio.sleep(9), Paths(str(tmp_path), 1).calls)
     answer = await all_of_them.have_all_catch_up()

@@ -38,7 +38,7 @@ class PeersPlugin(ServerPlugin):
     async def start(self) -> None:
         cluster = self._cluster
         if self._plan.frontends > 1:
-            self._peers = startup.start_siblings(self._plan, self._paths, self._runs, self._app)
+            self._peers = startup.start_on_shared_port(self._plan, self._paths, self._runs, self._app)
         elif cluster is not None and cluster.identity is not None:
             self._peers = startup.start(self._plan, cluster.identity, cluster.sessions, self._runs, self._app)
 

@@ -69,11 +69,11 @@ def _digest_of(certificate: str) -> str:
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(own)).hexdigest()
 
 
-def start_siblings(plan: LaunchPlan, paths: Paths, runs: ResumableStreams, app: Any) -> PeerTakeover:
+def start_on_shared_port(plan: LaunchPlan, paths: Paths, runs: ResumableStreams, app: Any) -> PeerTakeover:
     """Like `start`, for the frontends of one launch. They connect over Unix sockets, and share one configuration."""
     identity = Identity(
         kind="frontend",
-        name=_sibling_name(paths.frontend),
+        name=_frontend_name(paths.frontend),
         host="here",
         instance=secrets.token_hex(4),
         url=f"{UNIX}{paths.passed_on}",
@@ -84,7 +84,8 @@ def start_siblings(plan: LaunchPlan, paths: Paths, runs: ResumableStreams, app: 
     )  # fmt: skip
     sessions = Sessions(identity.name, configuration, plan.kevlar.lease, identity=identity)
     addresses = {
-        _sibling_name(number): f"{sockets.UNIX}{Paths(paths.run_dir, number).peers}" for number in range(plan.frontends)
+        _frontend_name(number): f"{sockets.UNIX}{Paths(paths.run_dir, number).peers}"
+        for number in range(plan.frontends)
     }
     own = addresses.pop(identity.name)
     listener = Listener(own, None, sessions, lambda event: peers.links.on_session(event), LOCAL_TICK_INTERVAL_S)
@@ -95,7 +96,7 @@ def start_siblings(plan: LaunchPlan, paths: Paths, runs: ResumableStreams, app: 
     return peers
 
 
-def _sibling_name(number: int) -> str:
+def _frontend_name(number: int) -> str:
     """The peer name of a frontend within its launch. Zero-padded, because the name that sorts first dials."""
     return f"frontend{number:02}"
 

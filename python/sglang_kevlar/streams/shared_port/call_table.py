@@ -33,8 +33,8 @@ from sglang_kevlar.weights.rolling_plan import InUse, Progress
 
 @dataclass(frozen=True)
 class Signature:
-    #: whose method of the call's name runs: `SiblingFrontends`, `Follower`, or the tokenizer manager
-    owner: Literal["siblings", "follower", "manager"]
+    #: whose method of the call's name runs: `SharedPortFrontends`, `Follower`, or the tokenizer manager
+    owner: Literal["frontends", "follower", "manager"]
     #: a tuple type, with one item for each argument
     arguments: Any
     result: Any = None
@@ -48,8 +48,8 @@ _Json = dict[str, Any]
 
 CALLS: dict[str, Signature] = {
     # From any frontend to all others
-    "ping": Signature("siblings", tuple[()]),
-    "poison_found": Signature("siblings", tuple[bytes, str, list[tuple[int, int]]]),
+    "ping": Signature("frontends", tuple[()]),
+    "poison_found": Signature("frontends", tuple[bytes, str, list[tuple[int, int]]]),
     "kevlar_status": Signature("manager", tuple[()], _Json),
     "kevlar_history": Signature("manager", tuple[str | None, int], _Json),
     # From the first frontend to the followers
@@ -64,7 +64,7 @@ CALLS: dict[str, Signature] = {
     "abort_all": Signature("follower", tuple[PauseGenerationReqInput], waits_for_requests=True),
     "forget_adapter": Signature("follower", tuple[str], waits_for_requests=True),
     # From a follower to the first frontend, including every method that `weights.control_calls` runs there
-    "have_all_catch_up": Signature("siblings", tuple[()], InUse),
+    "have_all_catch_up": Signature("frontends", tuple[()], InUse),
     "discard_kv": Signature("manager", tuple[None], str | None),
     "begin_weight_update": Signature("manager", tuple[BeginWeightUpdateReqInput], _Outcome),
     "end_weight_update": Signature("manager", tuple[EndWeightUpdateReqInput], _Outcome),

@@ -26,7 +26,7 @@ from sglang_kevlar.server.endpoints import HEALTH_ROUTES
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.server.probe_paths import FRONTEND_READY
 from sglang_kevlar.streams.peers.forward import UNIX, UnreachableError, relay
-from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
+from sglang_kevlar.streams.shared_port.frontends import SharedPortFrontends
 from sglang_kevlar.upstream.adapter import http_api
 
 #: Which frontend handles a path. "here": the one that received the request. "first": the first frontend. "all": every
@@ -44,7 +44,7 @@ _RESPONSES = "/v1/responses"
 #: occurs in the body of every request that belongs to a session
 _SESSION_MARKER = b'"session_params"'
 #: key in the ASGI scope of a request that another frontend has forwarded
-FORWARDED_BY_SIBLING = "kevlar.passed_on"
+FORWARDED_BY_FRONTEND = "kevlar.passed_on"
 
 
 Json: TypeAlias = dict[str, Any]
@@ -181,7 +181,7 @@ class RouteTable:
 
 class Forwarding:
     def __init__(
-        self, app: ASGIApp, others: SiblingFrontends, routes: RouteTable, sessions: str, bodies: BodyBudget
+        self, app: ASGIApp, others: SharedPortFrontends, routes: RouteTable, sessions: str, bodies: BodyBudget
     ) -> None:
         """``routes`` decides whether ``app`` or one of the ``others`` handles a request.
 
@@ -199,7 +199,7 @@ class Forwarding:
             await self._app(scope, receive, send)
             return
         target = self._routes.of(scope["path"].removeprefix(scope.get("root_path", "")))
-        first, forwarded = self._others.is_first, FORWARDED_BY_SIBLING in scope
+        first, forwarded = self._others.is_first, FORWARDED_BY_FRONTEND in scope
         if forwarded and target in ("here", "any", "all", "status"):
             await self._app(scope, receive, send)
         elif target == "here":

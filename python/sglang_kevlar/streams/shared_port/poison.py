@@ -10,7 +10,7 @@ from typing import Any
 from sglang_kevlar.core.evidence import EpochId
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.trials import TrialLock
-from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
+from sglang_kevlar.streams.shared_port.frontends import SharedPortFrontends
 
 
 class FileTrialLock(TrialLock):
@@ -35,7 +35,7 @@ class FileTrialLock(TrialLock):
 
 
 class PoisonBroadcast(RequestHooks):
-    def __init__(self, others: SiblingFrontends, spawn: Callable[[Coroutine[Any, Any, None]], None]) -> None:
+    def __init__(self, others: SharedPortFrontends, spawn: Callable[[Coroutine[Any, Any, None]], None]) -> None:
         self._others, self._spawn = others, spawn
 
     def on_poison(self, digest: bytes, refusal: str, epochs: list[EpochId]) -> None:

@@ -12,12 +12,12 @@ from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.admin_port import MARK, ExtraPort
 from sglang_kevlar.server.body_limit import BodyBudget
 from sglang_kevlar.server.middleware import add_outermost
-from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service, Siblings
+from sglang_kevlar.server.plugin import Frontend, OtherFrontends, ServerPlugin, Service
 from sglang_kevlar.streams.shared_port.follower import Follower
-from sglang_kevlar.streams.shared_port.forwarding import FORWARDED_BY_SIBLING, Forwarding, RouteTable
+from sglang_kevlar.streams.shared_port.forwarding import FORWARDED_BY_FRONTEND, Forwarding, RouteTable
+from sglang_kevlar.streams.shared_port.frontends import SharedPortFrontends
 from sglang_kevlar.streams.shared_port.metrics import SharedMetrics
 from sglang_kevlar.streams.shared_port.poison import FileTrialLock, PoisonBroadcast
-from sglang_kevlar.streams.shared_port.siblings import SiblingFrontends
 from sglang_kevlar.weights.server_plugin import WeightsPlugin
 
 
@@ -36,14 +36,14 @@ class SharedPortPlugin(ServerPlugin):
     def attach(self, frontend: Frontend) -> None:
         failover, admin = frontend.failover, self._weights.admin
         self._stores_responses = bool(frontend.manager.server_args.enable_response_store)
-        self._others = SiblingFrontends(self._plan, self._paths, frontend.manager, admin, failover.dispatcher)
+        self._others = SharedPortFrontends(self._plan, self._paths, frontend.manager, admin, failover.dispatcher)
         failover.dispatcher.trials.lock = FileTrialLock(self._paths.trial_lock)
         failover.hooks.append(PoisonBroadcast(self._others, failover.spawn))
         if not self._others.is_first:
             self._follower = Follower(failover, admin, self._others.first.calls)
         admin.share_with(self._others, self._follower)
 
-    def siblings(self) -> Siblings:
+    def other_frontends(self) -> OtherFrontends:
         return self._others
 
     def wrap_app(self, app: FastAPI) -> None:
@@ -54,7 +54,7 @@ class SharedPortPlugin(ServerPlugin):
     def listeners(self, app: FastAPI) -> Sequence[Service]:
         """The private socket for forwarded requests. They count as admin requests: the forwarding frontend has already
         checked whether the client's port allows admin routes."""
-        marks = [MARK, FORWARDED_BY_SIBLING]
+        marks = [MARK, FORWARDED_BY_FRONTEND]
         return [ExtraPort(app, marks, None, uds=self._paths.passed_on, log_level="error", access_log=False)]
 
     async def start(self) -> None:

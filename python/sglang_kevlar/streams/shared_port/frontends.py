@@ -43,7 +43,7 @@ RESPONSE_TIMEOUT_S = 30.0
 _UNKNOWN = InUse(1, None)
 
 
-class SiblingFrontends:
+class SharedPortFrontends:
     """One frontend's connection to the other frontends of its launch."""
 
     def __init__(
@@ -71,7 +71,7 @@ class SiblingFrontends:
 
     def _handler_of(self, name: str) -> Any:
         """The method for a name in `CALLS`. Resolved at each call, because plugins replace methods and owners later."""
-        owners = {"siblings": self, "follower": self._weights.rolling, "manager": self._manager}
+        owners = {"frontends": self, "follower": self._weights.rolling, "manager": self._manager}
         return getattr(owners[CALLS[name].owner], name)
 
     async def start(self) -> None:
