@@ -42,9 +42,9 @@ ODD_VALUES = [*NUMBERS, *OTHERS, *ARRAYS, {"99999999": 1.0}, {"thinking_budget":
 
 @pytest.fixture(scope="module")
 def lender(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """In half precision, so that the last tokens of a resumed request are forced."""
+    """Half precision forces the last tokens of a resumed request. The short context ends endless requests."""
     port = free_port()
-    flags = "--siblings", f"127.0.0.1:{port}", "--dtype", "bfloat16", "--next-epoch", "off"
+    flags = "--siblings", f"127.0.0.1:{port}", "--dtype", "bfloat16", "--context-length", "160", "--next-epoch", "off"
     with Server(
         models / "llama-bf16", tmp_path_factory.mktemp("lender") / "log", *flags, groups=1, port=port
     ) as server:

@@ -113,6 +113,11 @@ class AdminMixin(frontend_api.TokenizerManager):
         for plugin in self.plugins:
             await plugin.name_affected_requests(group, since, first_block, warning)
 
+    async def suspend_lending(self, recalls: bool) -> None:
+        """The first frontend calls this in the others."""
+        for plugin in self.plugins:
+            await plugin.suspend_lending(recalls)
+
     async def pause_generation(self, obj: PauseGenerationReqInput) -> None:
         await self.failover.before_control(obj)  # a pause has no reply, and so no `GroupCommunicator`
         await super().pause_generation(obj)

@@ -206,6 +206,9 @@ class ServerPlugin:
     async def name_affected_requests(self, group: int, since: float, first_block: int | None, warning: str) -> None:
         """The first frontend's audit has a finding. `integrity.traffic.Traffic.affected` explains the arguments."""
 
+    async def suspend_lending(self, recalls: bool) -> None:
+        """The first frontend runs a control request, which must not reach the requests of other servers."""
+
     # ---- status and metrics --------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:

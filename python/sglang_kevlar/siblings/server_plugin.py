@@ -81,16 +81,13 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         failover, source = frontend.failover, self._source
         self._frontend = frontend
         self._failover = failover
-        self._kv = KvHolders(
-            failover, source, lambda: self._plan.kevlar.sends_kv_to_siblings and not self._is_changed()
-        )
+        self._kv = KvHolders(failover, source, self._exchanges_kv)
         requests = LentRequests(frontend.manager, failover)
         self._lender = Lender(failover, requests.open, self._kv.stores_of, self._why_not_lend)
         self._borrower = Borrower(failover, source, self._why_not_borrow, self._kv.holder_for, self._on_approximate)
         failover.hooks += [self._borrower, self._lender, LentOutputs(failover, self._lender), self._kv, self]
         lease_s = self._plan.kevlar.lease
         self._links = Links(self._lender, self._own, lease_s, lambda: source.neighbours.listed, self._discard_kv)
-        frontend.manager.suspend_lending = self._suspend
 
     def wrap_app(self, app: FastAPI) -> None:
         middleware.add_outermost(app, LendingRoute, self._links)
@@ -141,9 +138,9 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
     async def _suspend_all(self, recalls: bool = False) -> None:
         others = self._frontend.manager.others
         elsewhere = [] if others is None else [others.too("suspend_lending", recalls)]
-        await asyncio.gather(self._suspend(recalls), *elsewhere)
+        await asyncio.gather(self.suspend_lending(recalls), *elsewhere)
 
-    async def _suspend(self, recalls: bool) -> None:
+    async def suspend_lending(self, recalls: bool) -> None:
         """Hand the lent requests back. ``recalls``: also take this server's requests off its siblings."""
         self._suspended_until = clock.monotonic() + SUSPENSION_S
         self._ending |= self._lender.wire_rids()

@@ -43,6 +43,7 @@ EXAMPLES: list[tuple[str, tuple[Any, ...], Any]] = [
     ("undrain_group", (1, "device"), None),
     ("end_for_operator", (1, 2, "operator"), None),
     ("name_affected_requests", (1, 12.5, None, "worker group 1 gives a wrong answer"), None),
+    ("suspend_lending", (True,), None),
     ("catch_up", (PROGRESS, False), InUse(2, [0, 1])),
     ("catch_up", (None, True), InUse(1, None)),
     ("refuse_old", ((0, 3),), None),
