@@ -144,7 +144,7 @@ class HangingScheduler(Scheduler):
             prompts = {entry.rid: entry.context_tokens for entry in ours if not entry.had_token}
             has_streams, has_media = len(prompts) < len(ours), not world.with_media.isdisjoint(prompts)
             seen = WorkerLook(self._outputs, loads, has_streams, prompts, has_media, False, bool(self._probe), TOKEN_S)
-            watch.look(seen, now)
+            watch.look(seen._replace(has_requests=bool(ours)), now)
             self._probe = (self._probe or "sent") if watch.needs_probe else ""
             lifecycle.watch.quiet.note(watch.quiet_s, now)
             lifecycle.watch.stall = watch.stall

@@ -17,7 +17,7 @@ from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.core.stall import MIN_STALL_S
 from sglang_kevlar.router.relay.prompt_estimate import estimate
 from sglang_kevlar.router.workers.silence import RankLoad
-from sglang_kevlar.router.workers.stall_watch import LOOK_INTERVAL_S, StallWatch, WorkerLook
+from sglang_kevlar.router.workers.stall_watch import LOOK_INTERVAL_S, PROBE_S, StallWatch, WorkerLook
 
 HANGS_AT, TOKEN_S = 10, 1e-4
 
@@ -109,6 +109,11 @@ def test_a_stall_outlasts_its_streams_and_ends_with_a_token() -> None:
     assert watch.stall is None and not watch.needs_probe
 
 
+def test_a_worker_is_probed_only_once_it_has_a_request() -> None:
+    after_s, watch = watch_until_stalled(lambda now: WorkerLook(0, frozen(now), has_requests=now > HANGS_AT + 20))
+    assert after_s == pytest.approx(20 + PROBE_S, abs=0.3) and watch.stall.certain_since < HANGS_AT + 2
+
+
 def test_a_blocked_router_sees_no_stall() -> None:
     watch = StallWatch(8192, 0.0)
     for now in (0.2, 0.4, 60.0):
@@ -141,7 +146,7 @@ def fleet_of(mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     ("mode", "fault"),
     [
         pytest.param("relay", "hangs", marks=pytest.mark.gate),
-        pytest.param("token", "detokenizer_stopped", marks=pytest.mark.gate),
+        pytest.param("token", "detokenizer_stopped", marks=pytest.mark.slow),
         pytest.param("relay", "detokenizer_stopped", marks=pytest.mark.slow),
         pytest.param("token", "hangs", marks=pytest.mark.slow),
     ],

@@ -244,6 +244,7 @@ class WorkerMonitor:
             is_probed=self.probe is not None and not self.probe.done(),
             prefill_token_s=channel.lifecycle.prefill_time.token_s,
             may_stall=not (is_unseen or self._says_unready or self._is_excused),
+            has_requests=channel.running > 0,
         )
 
     def _interval_s(self, silent_for: float) -> float:

@@ -56,6 +56,8 @@ class WorkerLook(NamedTuple):
     prefill_token_s: float = 0.0
     #: False if something else explains a silence that begins now, such as a pause
     may_stall: bool = True
+    #: whether this router has requests there
+    has_requests: bool = True
 
 
 class StallWatch:
@@ -73,6 +75,9 @@ class StallWatch:
         self._certain_since = now
         #: The last two waits for progress. Only two long ones show that the worker is slow.
         self._gaps_s = deque([0.0], maxlen=2)
+        self._has_requests = False
+        #: the watched seconds for which a probe has waited
+        self._probed_s = 0.0
         self._outputs = 0
         self._counters: StepCounters | None = None
         #: the mean decode step between the last two reports that have any
@@ -84,10 +89,14 @@ class StallWatch:
 
     @property
     def needs_probe(self) -> bool:
-        return self.stall is not None or self.quiet_s >= self._limit_s - PROBE_S
+        """A worker without requests gets none: it may be releasing its GPU's memory, and would crash on a probe."""
+        return self.stall is not None or (self._has_requests and self.quiet_s >= self._limit_s - PROBE_S)
 
     def look(self, seen: WorkerLook, now: float) -> None:
-        self.quiet_s += min(now - self._looked_at, MAX_LOOK_GAP_S)
+        elapsed_s = min(now - self._looked_at, MAX_LOOK_GAP_S)
+        self.quiet_s += elapsed_s
+        self._probed_s = self._probed_s + elapsed_s if seen.is_probed else 0.0
+        self._has_requests = seen.has_requests
         may_have_new_prompts = self._looked_at <= self._certain_since + LATE_PROMPT_S
         self._looked_at = now
         timestamps = [load.timestamp for load in seen.loads]
@@ -107,10 +116,14 @@ class StallWatch:
         elif self.stall is None and not (seen.may_stall and (owes_token or any(timestamps))):
             self._on_progress(seen, 0.0, now)  # nothing would show progress
         elif self.stall is None:
-            if may_have_new_prompts:
-                self._limit_s = self._stall_limit_s(seen)
-            if self.quiet_s >= self._limit_s and seen.is_probed:
-                self.stall = Stall(now - self.quiet_s, self._certain_since, prefilled_before=self._prefilled_before)
+            self._on_silence(seen, may_have_new_prompts, now)
+
+    def _on_silence(self, seen: WorkerLook, may_have_new_prompts: bool, now: float) -> None:
+        if may_have_new_prompts:
+            self._limit_s = self._stall_limit_s(seen)
+        has_failed_probe = self._probed_s >= PROBE_S - LOOK_INTERVAL_S / 2
+        if self.quiet_s >= self._limit_s and has_failed_probe:
+            self.stall = Stall(now - self.quiet_s, self._certain_since, prefilled_before=self._prefilled_before)
 
     def _on_progress(self, seen: WorkerLook, gap_s: float, now: float) -> None:
         self._gaps_s.append(max(0.0, gap_s))
