@@ -12,18 +12,19 @@ import httpx
 import pytest
 
 from kevlar_testing import model_edits, warm
-from kevlar_testing.e2e import daemon_on_cpu, weight_cache, weight_daemons
+from kevlar_testing.e2e import corruption, daemon_on_cpu, weight_cache, weight_daemons
 from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.losing_ranks import CASES, World
 from kevlar_testing.e2e.server import START_TIMEOUT, Server
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.weight_daemons import daemons_below, daemons_of, weight_files_opened
+from kevlar_testing.fakes.versioned_hub import VersionedHub
 from kevlar_testing.ports import free_port
 from kevlar_testing.processes import alive
 from kevlar_testing.release_lines import only_on
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.chaos.processes import Processes, send_command
-from sglang_kevlar.chaos.protocol import RaiseCommand
+from sglang_kevlar.chaos.protocol import CorruptWeightsCommand, RaiseCommand
 from sglang_kevlar.devices import faults
 from sglang_kevlar.runtime.processes.process import recorded
 
@@ -104,6 +105,45 @@ def test_weights_stay_those_of_the_daemons_until_an_operator_restarts(model: Pat
         restart(world)
         weight_daemons.check_replaced(server, daemons)
         assert server.group(0)["weights_id"] != first["weights_id"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("on_corruption", ["discard", "restart"])
+def test_weights_that_an_audit_finds_corrupt_do_not_outlive_their_ranks(model: Path, on_corruption: str) -> None:
+    with launch(model, "--allow-chaos", "--on-corruption", on_corruption, "--disable-features", "reset") as server:
+        world = World(server)
+        epoch, daemons = server.group(0)["epoch"], daemons_of(server)
+        corruption.audit(server)
+        corruption.inject(server, 0, CorruptWeightsCommand())
+        eventually(lambda: any(row["result"] == "corrupt" for row in corruption.audit(server)), START_TIMEOUT)
+        if on_corruption == "discard":
+            CASES[0].run(server.url)  # the rank has got the finding before this request
+            server.kill(0)
+        world.wait_epoch(0, epoch)
+        corruption.wait_repaired(server)
+        weight_daemons.check_replaced(server, daemons)
+        weight_daemons.check_rank_kill(world, model)
+
+
+@pytest.mark.slow
+def test_new_daemons_load_the_commit_of_the_launch(models: Path, other_weights: Path, tmp_path: Path) -> None:
+    (tmp_path / "home").mkdir()
+    with VersionedHub(tmp_path / "home") as hub:
+        hub.push("publisher/model", models / "llama-f32")
+        flags = (*weight_daemons.FLAGS, "--download-dir", str(tmp_path / "downloads"))
+        with Server(
+            Path("publisher/model"), tmp_path / "log", *flags, groups=1, env=shim(tmp_path) | hub.env
+        ) as server:
+            world = World(server)
+            weights_id = server.group(0)["weights_id"]
+            hub.push("publisher/model", other_weights)
+            weight_daemons.check_daemon_kill(world)
+            daemons, epoch = daemons_of(server), server.group(0)["epoch"]
+            server.kill(0, "supervisor")
+            assert world.wait_epoch(0, epoch)["weights_id"] == weights_id
+            weight_daemons.check_replaced(server, daemons)
+            world.check()
+            assert not list(hub.cache.rglob("*.safetensors"))
 
 
 @pytest.mark.slow

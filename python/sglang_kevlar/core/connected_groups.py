@@ -14,6 +14,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_sizes import BatchRules
 from sglang_kevlar.core.borrowing import Borrowing
 from sglang_kevlar.core.context_limits import ContextLimits
+from sglang_kevlar.core.feature_switches import WEIGHT_DAEMONS
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, choose_serving
 from sglang_kevlar.core.group_limits import GroupLimits
 from sglang_kevlar.core.group_load import GroupLoad
@@ -122,6 +123,7 @@ class ConnectedGroups:
         ready.lifecycle.connected_at = clock.monotonic()
         switches = ready.init_info.get(SWITCHES)
         ready.lifecycle.knows_reset = isinstance(switches, dict) and RESET in switches
+        ready.lifecycle.has_weight_daemons = WEIGHT_DAEMONS in ready.init_info
         with contextlib.suppress(msgspec.ValidationError):
             ready.lifecycle.batch_rules = msgspec.convert(ready.init_info.get(BATCH_RULES), BatchRules)
         adapter_slots = int(ready.init_info.get(ADAPTER_SLOTS) or 0)  # type: ignore[call-overload]

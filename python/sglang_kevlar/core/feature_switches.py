@@ -67,7 +67,9 @@ class Switch(msgspec.Struct, frozen=True):
 
 
 PENDING = Switch("pending", "operator", "it is enabled, and starts with `ctl restart`")
-#: for the reset of a group in which an audit has found corruption: only new processes have it again
+#: The optional feature of `weights.daemons`. It is also a key in the ``init_info`` of groups that may have daemons.
+WEIGHT_DAEMONS = "weight-daemons"
+#: for the reset and the weight cache daemons of a group in which an audit has found corruption: it needs new processes
 DISTRUSTED = Switch("checking", reason="an audit has found corruption")
 
 

@@ -94,6 +94,8 @@ class GroupLifecycle:
         self.worn_until = -math.inf
         #: whether the group has a switch for the reset; one of an older version has none
         self.knows_reset = False
+        #: whether the group's weights may outlive its ranks in daemons of its own (`weights.daemons`)
+        self.has_weight_daemons = False
         #: the type of the group's GPUs; empty on a CPU, and for an external worker
         self.gpu_name = ""
         #: the weight version that an external worker has last reported; None for other groups

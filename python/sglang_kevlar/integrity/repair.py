@@ -10,7 +10,7 @@ from typing import Protocol, TypeAlias
 
 from fastapi import HTTPException
 
-from sglang_kevlar.core.feature_switches import DISTRUSTED
+from sglang_kevlar.core.feature_switches import DISTRUSTED, WEIGHT_DAEMONS
 from sglang_kevlar.core.group_lifecycle import DrainOwner
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.recovery import RESET
@@ -89,18 +89,22 @@ class Repairs:
         warning = f"{finding.description}, so tokens of this response may be wrong" if warns else ""
         finding.rids |= dict.fromkeys(await self._name_requests(finding.group, since, first_block, warning))
 
-    def _rule_out_reset(self, group: int) -> None:
+    def _require_new_processes(self, group: int) -> None:
         """If the group fails now, it must get new processes, which may cure it."""
         channel = self._failover.groups.channels.get(group)
-        if channel is not None and channel.lifecycle.knows_reset and RESET not in channel.lifecycle.features_off:
+        if channel is None:
+            return
+        if channel.lifecycle.knows_reset and RESET not in channel.lifecycle.features_off:
             self._failover.groups.send(channel, SwitchFeaturesReq(switches={RESET: DISTRUSTED}))
+        if channel.lifecycle.has_weight_daemons:
+            self._failover.groups.send(channel, SwitchFeaturesReq(switches={WEIGHT_DAEMONS: DISTRUSTED}))
 
     # ---- corrupt KV ----------------------------------------------------------------------------------------------
 
     def on_corrupt_kv(self, group: int, verdict: Verdict, since: float, first_block: int | None) -> None:
         """``since``: when the KV was last known to be good. ``first_block``: of the audited context."""
         finding = Finding(group, "kv", verdict)
-        self._rule_out_reset(group)
+        self._require_new_processes(group)
         if self._args.on_corruption == "report" or verdict.is_uncertain:
             self._report.found(finding, "POST /flush_cache discards the KV")
         else:
@@ -125,7 +129,7 @@ class Repairs:
 
     def on_wrong_answer(self, answer: WrongAnswer) -> None:
         channel, group = answer.channel, answer.channel.group
-        self._rule_out_reset(group)
+        self._require_new_processes(group)
         if (wrong := self._wrong.get(group)) is not None:
             if wrong.is_restarting:
                 wrong.answers.put_nowait((channel, False))

@@ -35,6 +35,10 @@ class SwitchFiles:
     def write(self, feature: str, switch: Switch) -> None:
         self._replace(f"{feature}.json", switch)
 
+    def remove(self, feature: str) -> None:
+        with contextlib.suppress(OSError):
+            (self._directory / f"{feature}.json").unlink()
+
     def save_facts(self, epoch: int, facts: FailureFacts) -> None:
         self._replace(_FACTS, (epoch, facts))
 

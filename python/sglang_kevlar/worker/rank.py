@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sglang_kevlar.config.kv_identity import kv_identity
 from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.config.weight_files import WeightFiles
+from sglang_kevlar.core.feature_switches import WEIGHT_DAEMONS
 from sglang_kevlar.core.group_messages import (
     IS_PREFILL,
     KV_ADDRESS,
@@ -68,6 +69,8 @@ class _ReadyPipe:
         is_prefill = self._incarnation.group < plan.kevlar.prefill_groups
         if plan.devices is not None and plan.is_reduced:
             init_info = {**init_info, REDUCED_LAYOUT: [*plan.layout, plan.layout.ranks / plan.devices.layout.ranks]}
+        if plan.has_weight_daemons:
+            init_info = {**init_info, WEIGHT_DAEMONS: True}
         identity = kv_identity() | {"the resolved flags": plan.configuration and plan.configuration.tensor_format}
         self._incarnation.send({**_DEFAULT_INIT_INFO, **init_info, IS_PREFILL: is_prefill, KV_IDENTITY: identity})
 

@@ -133,7 +133,8 @@ async def test_the_repair_of_an_earlier_frontend_is_finished(answers):
 def test_a_finding_rules_out_the_reset_of_a_group_that_could_have_one(knows_reset, off, is_told) -> None:
     async def script() -> None:
         world = World("report")
-        world.channels[0] = SimpleNamespace(lifecycle=SimpleNamespace(knows_reset=knows_reset, features_off=off))
+        lifecycle = SimpleNamespace(knows_reset=knows_reset, features_off=off, has_weight_daemons=False)
+        world.channels[0] = SimpleNamespace(lifecycle=lifecycle)
         await world.answer(is_right=False)
         assert [order.switches for order in world.sent] == [{"reset": DISTRUSTED}] * is_told
 

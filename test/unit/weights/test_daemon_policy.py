@@ -10,8 +10,8 @@ from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 from sglang_kevlar.weights.daemons.policy import (
     CRASH_LOOP_LENGTH,
+    MAX_FAILED_STARTS,
     MAX_UNSTABLE_SETS,
-    MAX_UNUSED_SETS,
     DaemonPolicy,
     Start,
 )
@@ -107,8 +107,13 @@ def test_a_rank_that_is_killed_during_its_start_keeps_daemons_that_have_loaded()
 
 def test_daemons_that_are_killed_in_each_load_are_given_up() -> None:
     group = Group()
-    starts = [group.run(CRASH, None, loads=False, exit_by_itself=False) for _ in range(MAX_UNUSED_SETS)]
+    starts = [group.run(CRASH, None, loads=False, exit_by_itself=False) for _ in range(MAX_FAILED_STARTS)]
     assert starts == [Start.LOAD, Start.LOAD, Start.WITHOUT_DAEMONS]
+
+
+def test_new_daemons_beside_which_every_start_is_killed_are_given_up() -> None:
+    group = Group()
+    assert [group.run(KILL, None) for _ in range(MAX_FAILED_STARTS)] == [Start.MAP, Start.MAP, Start.WITHOUT_DAEMONS]
 
 
 def test_daemons_that_were_the_cause_stay_off_until_an_operator_restarts() -> None:

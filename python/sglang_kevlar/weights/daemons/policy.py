@@ -16,8 +16,8 @@ from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 CRASH_LOOP_LENGTH = 3
 #: Daemons are given up when so many sets in a row have crashed by themselves, or have ended in a crash loop.
 MAX_UNSTABLE_SETS = 2
-#: They are also given up when so many sets in a row have never served, as when the OOM killer ends each load.
-MAX_UNUSED_SETS = 3
+#: They are also given up after so many killed starts with daemons that have never served. That may be the OOM killer.
+MAX_FAILED_STARTS = 3
 
 
 class Start(Enum):
@@ -57,12 +57,13 @@ class DaemonPolicy:
         #: how the first of the present daemons has exited; empty while all run
         self._exit = ""
         self._has_exited_by_itself = False
+        self._is_distrusted = False
         #: None unless an epoch serves
         self._ready_at: float | None = None
         #: of epochs with the present daemons
         self._crashes = 0
         self._unstable_sets = 0
-        self._unused_sets = 0
+        self._failed_starts = 0
 
     @property
     def is_intact(self) -> bool:
@@ -88,11 +89,15 @@ class DaemonPolicy:
             self._exit = cause
             self._has_exited_by_itself = by_itself
 
+    def on_corruption(self) -> None:
+        """An audit has found corruption in the group, so its next ranks need newly loaded weights."""
+        self._is_distrusted = True
+
     def on_ready(self, now: float) -> None:
         self._ready_at = now
         if self.daemons is not Daemons.NONE:
             self.daemons = Daemons.PROVEN
-            self._unused_sets = 0
+            self._failed_starts = 0
         elif self.fallback is Fallback.TRIAL:
             self.fallback = Fallback.BLAMED
         elif self.fallback is Fallback.UNRELATED:
@@ -103,14 +108,16 @@ class DaemonPolicy:
         if self._ready_at is not None and now - self._ready_at >= UNRELATED_AFTER_S:
             self._crashes = self._unstable_sets = 0
         self._ready_at = None
-        if end.planned:  # an audit that has found corruption restarts the group in the same way
+        if end.planned:
             self.fallback = None
-            self._unstable_sets = self._unused_sets = 0
+            self._unstable_sets = self._failed_starts = 0
             reason = "the group is restarted on purpose"
         elif self.daemons is Daemons.NONE:
             if self.fallback is Fallback.TRIAL and _has_failed_by_itself(end):
                 self.fallback = Fallback.UNRELATED
             reason = ""
+        elif self._is_distrusted:
+            reason = "an audit has found corruption"
         else:
             reason = self._after_crash(end) if was_ready else self._after_failed_start(end)
         if reason:
@@ -120,7 +127,7 @@ class DaemonPolicy:
     def forget_daemons(self) -> None:
         self.daemons = Daemons.NONE
         self._exit = ""
-        self._has_exited_by_itself = False
+        self._has_exited_by_itself = self._is_distrusted = False
         self._crashes = 0
 
     def _after_crash(self, end: EpochEnd) -> str:
@@ -145,13 +152,12 @@ class DaemonPolicy:
         # A rank fails by itself when its daemon is killed.
         by_itself = self._has_exited_by_itself if self._exit else _has_failed_by_itself(end)
         has_other_cause = not by_itself and not self._exit and end.kind is None  # a kill, or an optional feature
-        if has_other_cause and self.daemons is not Daemons.LOADING:
-            return ""
         if self.daemons is not Daemons.PROVEN:
-            self._unused_sets += 1
-            if by_itself or self._unused_sets >= MAX_UNUSED_SETS:
+            self._failed_starts += 1
+            if by_itself or self._failed_starts >= MAX_FAILED_STARTS:
                 self._fall_back()
-        return self._exit or "a start has failed"
+        may_stay = has_other_cause and self.daemons is not Daemons.LOADING and self.fallback is None
+        return "" if may_stay else self._exit or "a start has failed"
 
     def _count_unstable_set(self) -> None:
         self._unstable_sets += 1
@@ -160,7 +166,7 @@ class DaemonPolicy:
 
     def _fall_back(self) -> None:
         self.fallback = Fallback.TRIAL
-        self._unstable_sets = self._unused_sets = 0
+        self._unstable_sets = self._failed_starts = 0
 
 
 def _has_failed_by_itself(end: EpochEnd) -> bool:

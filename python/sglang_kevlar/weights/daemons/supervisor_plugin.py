@@ -18,12 +18,14 @@ import msgspec
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.evidence import FailureFacts
+from sglang_kevlar.core.feature_switches import DISTRUSTED, WEIGHT_DAEMONS
 from sglang_kevlar.runtime.supervisor.commands import engine_commands
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 from sglang_kevlar.runtime.supervisor.free_port import free_port
 from sglang_kevlar.runtime.supervisor.member import Member, has_failed_by_itself
 from sglang_kevlar.runtime.supervisor.orders import Rendezvous
 from sglang_kevlar.runtime.supervisor.plugins import SupervisorContext, SupervisorPlugin
+from sglang_kevlar.runtime.switch_files import SwitchFiles
 from sglang_kevlar.weights.daemons.policy import DaemonPolicy, Daemons, Fallback, Start
 from sglang_kevlar.weights.daemons.record import DAEMON_OPTION, DaemonRecord
 
@@ -39,6 +41,7 @@ class DaemonSupervisor(SupervisorPlugin):
         self._supervisor = context.supervisor
         self._companions = context.companions
         self._record = context.paths.daemon_record(context.group)
+        self._switches = SwitchFiles(context.paths, context.group)
         self._is_follower = context.plan.node is not None and context.plan.node.rank > 0
         self._policy = DaemonPolicy()
         #: the present daemons, each with the number of its rank
@@ -75,6 +78,7 @@ class DaemonSupervisor(SupervisorPlugin):
             if self._is_follower and not (self._policy.is_intact and notes[MAP] == self._port):
                 self._obstacle = "the weight cache daemons of this node are gone"
             return
+        self._switches.remove(WEIGHT_DAEMONS)  # an audit's finding was about earlier weights
         if self._policy.daemons is not Daemons.NONE:
             self._policy.forget_daemons()
             self._retire("the first node has ended its own")
@@ -97,6 +101,8 @@ class DaemonSupervisor(SupervisorPlugin):
         exiting = {daemon: daemon.process.early_status() for daemon in self._daemons if daemon.process.ending()}
         for daemon, status in sorted(exiting.items(), key=lambda item: has_failed_by_itself(item[1])):
             self._policy.on_exit(_describe_exit(daemon, status), has_failed_by_itself(status))
+        if self._switches.read().get(WEIGHT_DAEMONS) == DISTRUSTED:
+            self._policy.on_corruption()
         if self._is_follower:
             # The first node learns of this when it asks for these daemons again.
             if end.facts.is_hardware or not self._policy.is_intact:

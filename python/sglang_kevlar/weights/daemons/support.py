@@ -9,11 +9,11 @@ from typing import Any
 from sglang.srt.weight_cache.protocol import is_ipc_quant_supported
 
 from sglang_kevlar.config.cli import option
+from sglang_kevlar.core.feature_switches import WEIGHT_DAEMONS
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.releases import line_of, tested_version
 
-FEATURE = "weight-daemons"
 ADVICE = "With --weight-cache-mode daemon, a restart maps the weights instead. That flag rules out weight updates"
 
 #: those whose tensors PyTorch can share between processes
@@ -71,9 +71,9 @@ def why_not_startable() -> str:
     """Why this installation cannot start daemons; empty if it can. Those that an operator starts still work."""
     if line_of(tested_version()) == "v0_5":
         return "it needs SGLang 1.0"
-    if changes := contract.moved(FEATURE):
+    if changes := contract.moved(WEIGHT_DAEMONS):
         return f"this SGLang release has changed its daemons ({changes[0]})"
-    return "" if contract.holds(FEATURE) else f"--disable-features {FEATURE}"
+    return "" if contract.holds(WEIGHT_DAEMONS) else f"--disable-features {WEIGHT_DAEMONS}"
 
 
 def has_plain_quantization(model: Any) -> bool:
