@@ -3,8 +3,8 @@
 Each message is listed here with the fields that it had when this protocol version was introduced. A message in
 `BY_NAME` is sent with its field names, and unknown fields are rejected: a new field may only be sent when it differs
 from its default (`omit_defaults`), or else needs a new protocol version. A message in `BY_POSITION` is sent as an
-array: a new field must come last and have a default. `ShadowCounters`, `Flags`, and `FailureFacts` with its parts
-ignore unknown fields.
+array: a new field must come last and have a default. `ShadowCounters`, `Flags`, `HangReport`, and `FailureFacts`
+with its parts ignore unknown fields.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ Flags given agreed decided commits
 GroupState epoch phase init_info cause kind primary suspicions pids role loads shadow shadow_endpoints shadow_ranks busy
 FailureFacts site is_from_outside batch exception place exit_status diagnosis is_out_of_memory is_poison is_injected
   has_lost_peer needs_new_launch was_reset probation_s
+HangReport epoch summary text
 BatchRecord running ran_well is_too_large
 BatchSize prefill_tokens requests
 Setup argv kevlar

@@ -16,7 +16,8 @@ from msgspec import Meta
 from sglang_kevlar.config.configuration import MAX_RANKS, MAX_TEXT, Configuration, Flags, Short, Text
 from sglang_kevlar.core.causes import decode_diagnosis
 from sglang_kevlar.core.evidence import FailureFacts
-from sglang_kevlar.core.group_messages import FAILURE_FACTS, GroupPhase, LossKind
+from sglang_kevlar.core.group_messages import FAILURE_FACTS, HANG_REPORT, GroupPhase, LossKind
+from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     #: How many times the group has started, as counted on the group's host.
     epoch: Number
     phase: GroupPhase
-    #: SGLang's `Scheduler.get_init_info`, while the group is ready. While it is down, this may have `FAILURE_FACTS`.
+    #: SGLang's `Scheduler.get_init_info`, while the group is ready. See also `FAILURE_FACTS` and `HANG_REPORT`.
     init_info: dict[str, object] | None = None
     #: Why the last epoch ended, or why the current one cannot start.
     cause: Text = ""
@@ -88,6 +89,12 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     shadow_ranks: Annotated[list[Number], Meta(max_length=MAX_RANKS)] = []
     #: Whether a rank of this node is in a long step, for which ranks of other nodes may wait.
     busy: bool = False
+
+    def hang_report(self) -> HangReport | None:
+        try:
+            return msgspec.convert((self.init_info or {}).get(HANG_REPORT), HangReport | None)
+        except msgspec.ValidationError:
+            return None
 
     def failure_facts(self) -> FailureFacts:
         """The record of the epoch's end, while the group is down."""

@@ -260,7 +260,7 @@ class EpochWatch:
         else:
             self._observe_progress(obs, busy, tick, now, suspicions)
             hung_device = self._observe_device_waits(busy, tick, now)
-        self.suspicions = tuple(suspicions)
+        self.suspicions = tuple(dict.fromkeys(suspicions))
         return loss or hang or hung_device
 
     def _observe_stopped(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:
@@ -313,11 +313,11 @@ class EpochWatch:
                 continue
             if obs.compiling and watch.compiled < COMPILE_TIME_S and nears_deadline(beat, self._args, now):
                 watch.compiled += tick
-                suspicions.append(f"{name} may be waiting for a kernel that is being compiled")
+                suspicions.append(f"{_subject(name, obs)} may be waiting for a kernel that is being compiled")
                 continue
             watch.advance(tick, obs.cpu.get(name))
             if watch.watched > limit:
-                what = f"{name} in {beat.phase.name} for {watch.watched:.1f} s (limit {limit:.1f} s)"
+                what = f"{_subject(name, obs)} in {beat.phase.name} for {watch.watched:.1f} s (limit {limit:.1f} s)"
                 suspicions.append(what)
                 if watch.age > limit:
                     since = min(max(beat.since_ns / 1e9, 0.0), now - watch.watched)
@@ -372,5 +372,6 @@ class EpochWatch:
         limit = self._args.hang_timeout + DEVICE_DEADLINE_FACTOR * usual_s
         if watch.on_device <= limit or not self._args.measures_deadlines:
             return None
-        what = f"{name} has waited for its GPU for {watch.on_device:.1f} s (limit {limit:.1f} s)"
+        subject = name if len(busy) == 1 else "each rank"
+        what = f"{subject} has waited for its GPU for {watch.on_device:.1f} s (limit {limit:.1f} s)"
         return Loss("hang", f"{what}, {slowest.tokens} tokens", now - watch.watched)

@@ -15,6 +15,7 @@ from sglang_kevlar.core.batch_sizes import BatchRules
 from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch
 from sglang_kevlar.core.group_limits import UNLIMITED
+from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.layout import Layout, ReducedLayout
 from sglang_kevlar.core.prefill_time import PrefillTime
 from sglang_kevlar.core.prefix_index import PrefixIndex
@@ -278,6 +279,8 @@ class KnownGroup:
         self.lost_at = -math.inf
         #: the prompts that were replicated to its store, which outlives its ranks
         self.stored = PrefixIndex()
+        #: the one that the group's host repeats at present
+        self.hang_report: HangReport | None = None
         #: epoch 0 until the group is first heard of
         self.lifecycle = GroupLifecycle(self, 0, EpochWatch(args, 0.0))
 

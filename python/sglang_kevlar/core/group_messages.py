@@ -12,6 +12,7 @@ from typing import Any, Literal
 import msgspec
 
 from sglang_kevlar.core.evidence import Site
+from sglang_kevlar.core.hang_report import HangReport
 
 #: seconds between two reports when nothing changes
 REPORT_INTERVAL_S = 0.5
@@ -67,8 +68,10 @@ RECOVERY = "recovery"
 WORN_S = "worn_s"
 #: `core.stall.QuietTime` of a group on another host, in whole seconds; absent if it is short, and in older versions
 QUIET_S = "quiet_s"
-#: The only key while a group on another host is down: its `core.evidence.FailureFacts`. Older versions ignore it.
+#: While a group on another host is down: its `core.evidence.FailureFacts`. Older versions ignore it.
 FAILURE_FACTS = "failure_facts"
+#: In any phase of a group on another host: `GroupReportMessage.hang_report`. Older versions ignore it.
+HANG_REPORT = "hang_report"
 
 GroupPhase = Literal["starting", "ready", "down", "stopped"]
 
@@ -124,6 +127,15 @@ class GroupReportMessage(msgspec.Struct, frozen=True, kw_only=True, tag="report"
     next_epoch: NextState = "none"
     #: the epoch of the warm standby, once its processes are ready
     next_number: int | None = None
+    #: repeated for some seconds after it was taken, also in the next epoch
+    hang_report: HangReport | None = None
+
+
+class StalledMessage(msgspec.Struct, frozen=True, tag="stalled"):
+    """Frontend to supervisor: this epoch has stalled, so take a hang report. Repeated while the stall lasts."""
+
+    group: int
+    epoch: int
 
 
 class KillGroupMessage(msgspec.Struct, frozen=True, tag="kill"):

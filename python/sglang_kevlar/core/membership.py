@@ -28,6 +28,7 @@ from sglang_kevlar.core.group_messages import (
     KillGroupMessage,
     LossKind,
 )
+from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.heartbeat import Observation
 from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.core.settings import FailoverSettings
@@ -118,8 +119,16 @@ class GroupChanged(msgspec.Struct, frozen=True):
     epoch: int
 
 
+class HangReported(msgspec.Struct, frozen=True):
+    """The group's supervisor has taken a report. That is shortly after the stall has begun, or after `GroupLost`."""
+
+    group: int
+    epoch: int
+    report: HangReport
+
+
 #: `KillGroupMessage` is repeated while a lost epoch, which may have live processes, still reports.
-Event = GroupReady | GroupLost | GroupSuspect | GroupTrusted | GroupChanged | KillGroupMessage
+Event = GroupReady | GroupLost | GroupSuspect | GroupTrusted | GroupChanged | HangReported | KillGroupMessage
 
 
 G = TypeVar("G", bound=KnownGroup)
@@ -184,6 +193,14 @@ class GroupTable(Generic[G]):
             return [g.lifecycle.kill or KillGroupMessage(g.id, g.epoch, g.lifecycle.cause, "report")]
         return []
 
+    def _on_hang_report(self, g: G, report: HangReport | None, host_epoch: int | None) -> list[Event]:
+        """Call this before the group's next epoch begins. ``host_epoch``: its host's number for the current one."""
+        is_new = report != g.hang_report
+        g.hang_report = report
+        if report is None or not is_new or report.epoch != host_epoch:
+            return []
+        return [HangReported(g.id, g.epoch, report)]
+
     def examine(self, group: int, epoch: int, loss: Loss) -> FailureFacts:
         """``loss.facts``, with what the host can tell besides. Called once, for an epoch that was ready."""
         return loss.facts
@@ -242,9 +259,9 @@ class GroupMembership(GroupTable[Group]):
         """A supervisor reports. ``gone``: processes in the report that are dead already, for instance because the
         report waited for a frontend that restarted. An epoch with such a process is never taken into service."""
         g = self.groups[report.group]
-        events: list[Event] = []
         if report.epoch < g.epoch:
-            return events
+            return []
+        events = self._on_hang_report(g, report.hang_report, g.epoch)
         if report.epoch > g.epoch:
             if g.lifecycle.is_ready:
                 # The supervisor has started the next epoch, so this one has crashed. Kill any process that is left.

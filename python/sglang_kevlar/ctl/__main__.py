@@ -181,7 +181,8 @@ def run(args: argparse.Namespace) -> None:
     if args.command == "failovers":
         status = server.status()
         failovers = status.get("failovers", [])
-        _show(args.json, failovers, tables.format_failovers(failovers) + tables.format_last_stall(status))
+        closing = tables.format_last_hang(failovers) + tables.format_last_stall(status)
+        _show(args.json, failovers, tables.format_failovers(failovers) + closing)
         return
     if args.command == "audit":
         _audit(server, args.timeout, args.json)

@@ -230,6 +230,17 @@ def _recovery(recovery: Json) -> str:
     return _cell(f"{method} ({recovery['explanation']})" if recovery.get("explanation") else method, 200)
 
 
+def format_last_hang(failovers: Sequence[Json]) -> str:
+    """A closing line for the list of failovers; empty if none has a hang report."""
+    last = next((each for each in reversed(failovers) if each.get("hang_report")), None)
+    if last is None:
+        return ""
+    return (
+        f"\nThe last hang, at {_cell(last['at'])} on group {_cell(last['group'])}: "
+        f"{_cell(last['hang_report']['summary'], 400)} (--json shows the stacks)"
+    )
+
+
 def format_last_stall(status: Json) -> str:
     """A closing line for the list of failovers; empty if no stream has stalled without one."""
     if not (stalls := status.get("standstills")):

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stalls import Stall
@@ -36,6 +37,18 @@ REFUSED_LISTED = 1000
 #: A reason for which requests wait is logged once it has lasted this long, and again at this interval.
 WAIT_LOGGED_AFTER_S = 1.0
 WAIT_LOG_INTERVAL_S = 60.0
+#: A hang report belongs to the failovers of its epoch that begin within this time before or after it.
+HANG_REPORT_WITHIN_S = 5.0
+#: So many of the latest failovers with a hang report show its whole text, and the others its summary.
+HANG_TEXTS_SHOWN = 4
+
+
+@dataclass(frozen=True)
+class _ReportedHang:
+    at: float  # monotonic seconds
+    group: int
+    epoch: int
+    report: HangReport
 
 
 @dataclass
@@ -65,6 +78,13 @@ class _Failover:
     stall_ms: dict[str, float] | None = None
     #: None until the group is ready again, and if it does not say how
     recovery: Recovery | None = None
+    hang_report: HangReport | None = None
+
+    def take_if_own(self, reported: _ReportedHang) -> None:
+        is_same_hang = self.kind == "hang" and (self.group, self.epoch) == (reported.group, reported.epoch)
+        began_at = self.lost_at + self.detect_ms / 1000
+        if is_same_hang and abs(reported.at - began_at) <= HANG_REPORT_WITHIN_S:
+            self.hang_report = reported.report
 
     def resumed(self, stall_s: float) -> None:
         self.stall_max = max(self.stall_max, stall_s)
@@ -99,10 +119,14 @@ class _Failover:
             **({"borrowed": dict(self.borrowed)} if self.borrowed else {}),
         }
 
-    def status(self) -> dict[str, Any]:
+    def status(self, shows_hang_text: bool) -> dict[str, Any]:
         at = datetime.fromtimestamp(self.at, UTC).isoformat(timespec="milliseconds")
         requests = {"refused": len(self.refused), "pending": len(self.pending)}
-        return {"at": at, **self.counts(), **requests, "recovery": msgspec.to_builtins(self.recovery)}
+        hang = None
+        if self.hang_report is not None:
+            hang = {"summary": self.hang_report.summary, "text": self.hang_report.text if shows_hang_text else None}
+        recovery = msgspec.to_builtins(self.recovery)
+        return {"at": at, **self.counts(), **requests, "recovery": recovery, "hang_report": hang}
 
 
 @dataclass(frozen=True)
@@ -143,6 +167,8 @@ class FailoverEvents:
         #: by `WaitReason`: how many requests wait, and when that is logged next
         self._waiting: Mapping[str, int] = {}
         self._wait_log_due: dict[str, float] = {}
+        #: the latest ones, for streams that leave a stalled group only after its report has come
+        self._hangs: deque[_ReportedHang] = deque(maxlen=HANG_TEXTS_SHOWN)
 
     def failover(self, *, group: int, epoch: int, cause: str, kind: str, detect_ms: float, rids: Iterable[str]) -> None:
         """A group was lost with the requests ``rids``. ``kind`` is one of a few words, and a label in the metrics."""
@@ -150,6 +176,8 @@ class FailoverEvents:
         record = _Failover(self._wall_clock(), lost_at, group, epoch, cause, kind, detect_ms, set(rids))
         for rid in record.pending:
             self._settle(rid)
+        for reported in self._hangs:
+            record.take_if_own(reported)
         self._count += 1
         self._history[self._count] = record
         self._failover_of.update(dict.fromkeys(record.pending, self._count))
@@ -163,6 +191,12 @@ class FailoverEvents:
                 self._sent_to.pop(rid, None)
             if oldest.pending:
                 self._write(oldest)
+
+    def hang_reported(self, group: int, epoch: int, report: HangReport) -> None:
+        log_event(logging.WARNING, event="hang_report", group=group, epoch=epoch, summary=report.summary)
+        self._hangs.append(_ReportedHang(clock.monotonic(), group, epoch, report))
+        for record in self._history.values():
+            record.take_if_own(self._hangs[-1])
 
     def recovered(self, group: int, epoch: int, recovery: Recovery) -> None:
         """A group is ready again, in ``epoch``."""
@@ -299,7 +333,8 @@ class FailoverEvents:
 
     def history(self) -> list[dict[str, Any]]:
         """``failovers`` of /kevlar/status, the oldest first."""
-        return [record.status() for record in self._history.values()]
+        hangs = [number for number, record in self._history.items() if record.hang_report is not None]
+        return [record.status(number in hangs[-HANG_TEXTS_SHOWN:]) for number, record in self._history.items()]
 
     def close(self) -> None:
         """The server shuts down: write the lines of failovers that are still open."""

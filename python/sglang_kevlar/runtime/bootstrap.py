@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import faulthandler
 import logging
 import multiprocessing.process
 import os
@@ -28,9 +27,9 @@ from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, NodeArgs, Paths, 
 from sglang_kevlar.core.causes import facts_of
 from sglang_kevlar.runtime import local_address
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
+from sglang_kevlar.runtime.monitor.stacks import serve_stacks
 from sglang_kevlar.runtime.processes import full_disks
 from sglang_kevlar.runtime.processes.linux import raise_oom_score, raised_oom_score
-from sglang_kevlar.runtime.processes.process import DUMP_STACKS
 from sglang_kevlar.runtime.processes.shutdown import outlast_drain
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.runtime.supervisor.orders import Order, OrderReader
@@ -58,6 +57,7 @@ class GroupMember:
         self.member = member
         self.status = StatusWriter(args.ready_fd)
         self.orders = OrderReader(args.orders_fd)
+        self.stacks_fd: int = args.stacks_fd
         self.plan = group_plan(self.paths, self.group)
 
     def load_upstream(self) -> ServerArgs:
@@ -285,7 +285,7 @@ def name_semaphores(owner: str) -> None:
 def argument_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser()
     parser.add_argument("--run-dir", required=True)
-    for name in ("--group", "--ready-fd", "--orders-fd"):
+    for name in ("--group", "--stacks-fd", "--ready-fd", "--orders-fd"):
         parser.add_argument(name, type=int, required=True)
     return parser
 
@@ -296,7 +296,7 @@ def run_member(membership: GroupMember, body: Callable[[], bool]) -> None:
     The exit does not wait for threads: those of a broken engine could keep the process and its group alive.
     """
     raise_oom_score()
-    faulthandler.register(DUMP_STACKS)  # works while another thread holds the GIL
+    serve_stacks(membership.stacks_fd)
     status = 1
     try:
         status = 0 if body() else 1

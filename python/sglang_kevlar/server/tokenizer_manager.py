@@ -45,7 +45,7 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.journal import Journal, wire_prefix_of
-from sglang_kevlar.core.membership import Event
+from sglang_kevlar.core.membership import Event, HangReported
 from sglang_kevlar.core.resumability import ModelFacts
 from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.observability.events import FailoverEvents
@@ -517,6 +517,8 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         return local + sum(plugin.count_ranks() for plugin in self.plugins)
 
     def _on_membership(self, event: Event) -> None:
+        if isinstance(event, HangReported):
+            self.failover.events.hang_reported(event.group, event.epoch, event.report)
         self.crash_dumps.on_membership(event)
         self.failover.on_event(event)
         self.history.look()

@@ -21,7 +21,7 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from kevlar_testing import limited_hosts, stand_ins, warm
+from kevlar_testing import limited_hosts, native_hangs, stand_ins, warm
 from kevlar_testing.e2e import (
     batch_faults,
     daemon_on_cpu,
@@ -30,7 +30,6 @@ from kevlar_testing.e2e import (
     imposed_limits,
     ordered_faults,
     planted_faults,
-    planted_hangs,
     planted_models,
     raised_faults,
     step_calls,
@@ -238,8 +237,8 @@ def with_planted_faults() -> None:
     planted_faults.install()
 
 
-def with_planted_hangs() -> None:
-    planted_hangs.install()
+def with_native_hangs() -> None:
+    native_hangs.install()
 
 
 def with_raised_faults() -> None:

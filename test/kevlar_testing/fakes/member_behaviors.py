@@ -239,6 +239,15 @@ def hang_in_forward_pass(member: Member) -> None:
     time.sleep(1000)
 
 
+def compute_until_hang(member: Member) -> None:
+    """See `kevlar_testing.native_hangs`."""
+    from kevlar_testing.native_hangs import hang_if_planted
+
+    while True:
+        hang_if_planted(member.run_dir)
+        time.sleep(0.01)
+
+
 def exit_slowly_in_first_epoch(member: Member, file: str, status: int) -> None:
     """Once ``file`` exists, exit the main thread only. The exit stays incomplete, as while much memory is freed."""
     if member.epoch == 1:

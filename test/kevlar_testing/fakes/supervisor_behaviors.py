@@ -5,7 +5,7 @@ import signal
 
 from sglang_cpu import cgroups
 from sglang_kevlar.runtime.processes.process import Child
-from sglang_kevlar.runtime.supervisor import controller, forkserver_client, warm_standby
+from sglang_kevlar.runtime.supervisor import controller, forkserver_client, hang_reports, warm_standby
 from sglang_kevlar.runtime.supervisor.main import Supervisor
 
 
@@ -19,6 +19,11 @@ def set_quit_grace(seconds: float) -> None:
 
 def set_fork_timeout(seconds: float) -> None:
     forkserver_client._REPLY_TIMEOUT_S = seconds
+
+
+def set_stack_timeouts(answer_s: float) -> None:
+    hang_reports.ANSWER_TIMEOUT_S = answer_s
+    hang_reports.DUMP_TIMEOUT_S = 30.0
 
 
 def start_standby_at_once() -> None:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
+
 from sglang_kevlar.cluster.protocol import GroupState, Identity
 from sglang_kevlar.cluster.sessions.table import FORGET_AFTER_S, JoinedGroups
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.causes import Symptom
-from sglang_kevlar.core.group_messages import KillGroupMessage
-from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
+from sglang_kevlar.core.group_messages import HANG_REPORT, KillGroupMessage
+from sglang_kevlar.core.hang_report import HangReport
+from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted, HangReported
 
 READY: dict[str, Any] = {"phase": "ready", "init_info": {"max_total_num_tokens": 5}}
 
@@ -120,3 +123,14 @@ def test_ids_of_long_departed_groups_are_reused(monkeypatch) -> None:
     assert ready.group == 3, "a's first id went to b, and that of c to a"
     assert ready.epoch == 2, "no epoch of an id has a number twice"
     assert set(t.groups) == {2, 3}
+
+
+def test_a_hang_report_is_passed_on_once_under_this_frontends_number_of_its_epoch() -> None:
+    t, report = table(), HangReport(7, "summary", "text")
+    info = {HANG_REPORT: msgspec.to_builtins(report)}
+    t.joined("s1", identity(), state(7), 0.0)
+    t.on_state("s1", state(7, "down", kind="hang"), 1.0)
+    assert t.on_state("s1", state(8, "starting", init_info=info), 2.0) == [HangReported(2, 1, report)]
+    assert t.on_state("s1", state(8, "starting", init_info=info), 3.0) == []
+    assert t.on_state("s1", state(8, "starting", init_info={HANG_REPORT: "of another version"}), 4.0) == []
+    assert t.joined("s2", identity("b"), state(8, "starting", init_info=info), 5.0) == []

@@ -230,6 +230,7 @@ def test_ranks_of_the_second_node_wait_for_a_rank_paused_by_a_debugger(group: Gr
     behaviors.assign(second.run_dir, "rank1.serve", member_behaviors.hang_in_forward_pass)
     (second.run_dir / "go").touch()
     ready = group.report("ready")
+    hung_pid = second.pid("rank1")
 
     def stays_ready(seconds: float) -> GroupReportMessage:
         for _ in range(round(seconds / REPORT_INTERVAL_S)):
@@ -246,6 +247,7 @@ def test_ranks_of_the_second_node_wait_for_a_rank_paused_by_a_debugger(group: Gr
         stays_ready(2 * HANG_TIMEOUT)
     down = group.report("down")
     assert "node 1 (h1): rank1 in FORWARD" in down.cause and down.kind == "hang"
+    assert f"rank1 (pid {hung_pid} on h1), in FORWARD" in down.hang_report.text
 
 
 def test_the_second_nodes_launcher_sees_its_supervisors_heartbeat(both: Group) -> None:

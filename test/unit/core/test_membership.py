@@ -369,7 +369,7 @@ def test_an_idle_rank_may_wait_for_a_busy_one(phase, limit):
     beats = {"rank0": watcher.beat(Phase.IDLE), "rank1": watcher.beat(phase, tokens=10_000)}
     assert watcher.watch(limit - 0.1, beats=beats) is None
     event = watcher.watch(1, beats=beats)
-    assert event is not None and "rank1" in event.cause
+    assert event is not None and event.cause.startswith(f"a rank in {phase.name} ")
 
 
 def test_idle_rank_may_wait_for_a_busy_rank_on_another_node():

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.recovery import Recovery
-from sglang_kevlar.observability.events import HISTORY, FailoverEvents, Redirect
+from sglang_kevlar.observability.events import HANG_TEXTS_SHOWN, HISTORY, FailoverEvents, Redirect
 from sglang_kevlar.observability.metrics import NoMetrics
 
 
@@ -117,6 +118,7 @@ def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -
             "pending": 0,
             "stall_ms": {"p50": 50.0, "max": 50.0},
             "recovery": None,
+            "hang_report": None,
         }
     ]
     world.events.recovered(0, 4, Recovery("reset", "off"))
@@ -233,3 +235,22 @@ def test_a_queue_move_is_no_second_migration_but_changes_where_the_request_resum
     redirect = world.events.resumed("a", 0, 0)
     assert (redirect.to_group, redirect.to_epoch) == (0, 4) and world.events.history()[0]["redirected"] == 1
     assert world.metrics.of("queue_move") == [(1,)] and world.metrics.of("redirect") == [(0,)]
+
+
+def test_a_hang_report_goes_to_the_failovers_of_its_own_hang_and_only_the_latest_keep_the_text(world: World) -> None:
+    def hang(group: int, epoch: int, detect_ms: float = 0.0) -> None:
+        world.events.failover(group=group, epoch=epoch, cause="", kind="hang", detect_ms=detect_ms, rids=())
+
+    hang(0, 1)  # an earlier stall of the same epoch
+    world.now += 100
+    hang(0, 1, detect_ms=30_000)
+    hang(1, 1)
+    world.now += 1
+    world.events.hang_reported(0, 1, HangReport(7, "summary", "text"))
+    hang(0, 1)
+    hang(0, 2)
+    whole = {"summary": "summary", "text": "text"}
+    assert [each["hang_report"] for each in world.events.history()] == [None, whole, None, whole, None]
+    for _ in range(HANG_TEXTS_SHOWN - 1):
+        hang(0, 1)
+    assert [each["hang_report"] for each in world.events.history()[1:4]] == [{**whole, "text": None}, None, whole]

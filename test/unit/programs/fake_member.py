@@ -1,6 +1,5 @@
 """A fake rank or detokenizer: leaves the files that real ones leave, and runs the behaviors that the test assigned."""
 
-import faulthandler
 import json
 import os
 import signal
@@ -12,7 +11,8 @@ from pathlib import Path
 
 from kevlar_testing.fakes import behaviors
 from kevlar_testing.fakes.member_behaviors import Member
-from sglang_kevlar.runtime.processes.process import DUMP_STACKS, die_with_parent
+from sglang_kevlar.runtime.monitor.stacks import serve_stacks
+from sglang_kevlar.runtime.processes.process import die_with_parent
 
 
 class LeaveEpochError(Exception): ...
@@ -23,7 +23,7 @@ def leave(*_: object) -> None:
 
 
 def main() -> None:
-    faulthandler.register(DUMP_STACKS)
+    serve_stacks(int(sys.argv[-5]))
     run_dir, group, name = sys.argv[1:4]
     member = Member(Path(run_dir), name, ready_fd=int(sys.argv[-3]))
     orders = os.fdopen(int(sys.argv[-1]), "rb")

@@ -247,7 +247,7 @@ def test_hang_is_detected_but_a_long_prefill_is_not_a_hang():
         assert world.events == []
         group.beat("rank0", Phase.FORWARD, tokens=10)
         lost = await world.until(GroupLost)
-        assert lost.kind == "hang" and "rank0" in lost.cause
+        assert lost.kind == "hang" and lost.cause.endswith(", 10 tokens")
         await asyncio.to_thread(group.processes["rank0"].wait, TIMEOUT_S)
 
     in_world(scenario, hang_timeout=1.0)

@@ -365,7 +365,7 @@ def test_the_stacks_of_an_epoch_that_hangs_are_logged_before_it_is_killed(group:
     group.process.terminate()
     group.wait()
     before, _, _ = group.errors.read().partition(b"epoch 1 ended: fenced by the test")
-    assert b"epoch 1 hangs; the Python stacks of rank0 (pid " in before and b"fake_member.py" in before
+    assert b"hang report: epoch 1 hangs: " in before and b"fake_member.py" in before
 
 
 def test_a_library_that_ranks_need_is_preloaded(group: Group) -> None:

@@ -16,7 +16,8 @@ import pytest
 from kevlar_testing.fakes.tokenizer_manager import Client, manager_of, run, until
 from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.core.group_messages import LossKind
-from sglang_kevlar.core.membership import GroupLost
+from sglang_kevlar.core.hang_report import HangReport
+from sglang_kevlar.core.membership import GroupLost, HangReported
 from sglang_kevlar.server import crash_dumps
 from sglang_kevlar.server.crash_dumps import MAX_DUMPS, SLICE_BYTES, SLICE_REQUESTS
 from sglang_kevlar.upstream.adapter import dumps_api
@@ -46,6 +47,8 @@ def lose(manager: Any, epoch: int = 1, kind: LossKind = "exit") -> None:
 
 async def crash(manager: Any, epoch: int = 1, kind: LossKind = "exit") -> None:
     lose(manager, epoch, kind)
+    if kind == "hang":
+        manager._on_membership(HangReported(0, epoch, HangReport(epoch, "summary", "the stacks")))
     await manager.crash_dumps.finish(None)
 
 
@@ -83,6 +86,22 @@ def test_a_dump_equals_sglangs_own_and_does_not_suppress_it(manager: Any, folder
         assert records[:-1] == expected_records[:-1] and len(records) == 2 * SLICE_REQUESTS + 2
         assert records[-1][:3] == expected_records[-1][:3] and records[-1][1] == {"text": "so far"}
         assert IS_0_5 or API_KEY.encode() not in ours.read_bytes()
+        await client.leave()
+
+    run(manager, test)
+
+
+def test_the_dump_of_a_hang_has_its_report_and_is_written_without_one_too(
+    manager: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test() -> None:
+        client = await start(manager, "one")
+        await crash(manager, 1, "hang")
+        monkeypatch.setattr(crash_dumps, "HANG_REPORT_WITHIN_S", 0.0)
+        lose(manager, 2, "hang")
+        await manager.crash_dumps.finish(None)
+        dumps = [pickle.loads(path.read_bytes()) for path in sorted(folder.glob("*/*.pkl"))]
+        assert [(dump["hang_report"], len(dump["requests"])) for dump in dumps] == [("the stacks", 1), (None, 1)]
         await client.leave()
 
     run(manager, test)

@@ -18,9 +18,17 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import LONG_PHASE_S
-from sglang_kevlar.core.group_messages import FAILURE_FACTS, KV_SOURCE, QUIET_S, WORN_S, GroupPhase, LossKind
+from sglang_kevlar.core.group_messages import (
+    FAILURE_FACTS,
+    HANG_REPORT,
+    KV_SOURCE,
+    QUIET_S,
+    WORN_S,
+    GroupPhase,
+    LossKind,
+)
 from sglang_kevlar.core.group_source import ChannelFullError
-from sglang_kevlar.core.membership import Event, GroupLost, GroupReady
+from sglang_kevlar.core.membership import Event, GroupLost, GroupReady, HangReported
 from sglang_kevlar.kv.replication.status import ShadowReader
 from sglang_kevlar.runtime.monitor.channels import GroupChannel
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
@@ -87,7 +95,8 @@ class LocalGroup:
         return "" if self._ready is None else str(self._ready.init_info.get(KV_SOURCE) or "")
 
     def state(self) -> GroupState:
-        lifecycle = self._monitor.table.groups[GROUP].lifecycle
+        known = self._monitor.table.groups[GROUP]
+        lifecycle = known.lifecycle
         ready = self._ready if self.serving_epoch == lifecycle.epoch else None
         phase: GroupPhase = "ready" if ready else "down" if lifecycle.is_over else "starting"
         load = self._channel.load() if ready and self._channel is not None else None
@@ -100,6 +109,8 @@ class LocalGroup:
                 info[QUIET_S] = round(quiet_s)
         elif phase == "down":
             info = {FAILURE_FACTS: msgspec.to_builtins(self._facts)}
+        if known.hang_report is not None:
+            info = {**(info or {}), HANG_REPORT: msgspec.to_builtins(known.hang_report)}
         return GroupState(
             epoch=lifecycle.epoch,
             phase=phase,
@@ -149,6 +160,8 @@ class LocalGroup:
                 self._channel.close()
                 self._channel = None
             logger.warning("the group (epoch %d) is lost: %s", event.epoch, event.cause)
+            self._on_change()
+        elif isinstance(event, HangReported):
             self._on_change()
 
     async def _attach(self, channel: GroupChannel) -> None:

@@ -11,11 +11,19 @@ from typing import Any
 
 import msgspec
 import zmq
+from msgspec.structs import replace
 
 from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.multinode import coordination
 from sglang_kevlar.cluster.multinode.node_supervisor import NodeSupervisor
-from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, MeetingMessage, decode
+from sglang_kevlar.cluster.multinode.protocol import (
+    HANG_STATE,
+    HangState,
+    HeldUpElsewhereMessage,
+    MeetingMessage,
+    SnapshotsMessage,
+    decode,
+)
 from sglang_kevlar.cluster.protocol import GroupState, Identity, KillMessage, RequestsMessage, WelcomeMessage
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, NotJoined
@@ -29,6 +37,7 @@ from sglang_kevlar.runtime.monitor.heartbeat import loop_heartbeat
 from sglang_kevlar.runtime.processes.shutdown import Stage
 from sglang_kevlar.runtime.supervisor import group_files
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
+from sglang_kevlar.runtime.supervisor.hang_reports import REPORT_TIMEOUT_S, SnapshotRound
 
 #: A drain is over when the ranks have run no forward pass for this long.
 DRAINED_AFTER_S = 2.0
@@ -51,6 +60,10 @@ class Follower(NodeSupervisor):
         self._dialled: list[zmq.Socket[bytes]] = []
         #: the newest state of this node, while it is not yet sent to the first node
         self._unsent: GroupState | None = None
+        #: the first node's order for snapshots, and the round that takes them
+        self._snapshots: tuple[SnapshotsMessage, SnapshotRound] | None = None
+        #: how the epoch ends, while its hung ranks are kept for the first node's hang report
+        self._hang: EpochEnd | None = None
         super().__init__(paths, plan, group, **options)
         # Only the first node decides whether a failed start ends the group.
         self._exit_on_failed_start = False
@@ -73,6 +86,7 @@ class Follower(NodeSupervisor):
     def _poll_other_nodes(self) -> None:
         self._heartbeat.listen()
         self._check_ranks()
+        self._send_snapshots()
         self._send_state()
         self._dialler.step()
         self._watch_connection()
@@ -120,6 +134,10 @@ class Follower(NodeSupervisor):
         if isinstance(order, HeldUpElsewhereMessage):
             self._held_up_elsewhere = order.now
             return
+        if isinstance(order, SnapshotsMessage):
+            if event.epoch == self.epoch and self.phase == "ready":
+                self._snapshots = order, self._begin_snapshots(order.doomed)
+            return
         if not self._orders.on_order(event.epoch, order, epoch=self.epoch, running=self.phase in coordination.RUNNING):
             self._dialler.reject(f"an order to start after epoch {event.epoch}, in epoch {self.epoch} ({self.phase})")
 
@@ -128,7 +146,8 @@ class Follower(NodeSupervisor):
             for member in self.members.values():
                 member.process.kill()
         elif self.members and not self.has_ended:
-            self.end_epoch(EpochEnd(cause, by_itself=False, passing=True))  # replacing this node would not help
+            # If the cause is elsewhere, replacing this node would not help.
+            self.end_epoch(self._hang or EpochEnd(cause, by_itself=False, passing=True))
 
     # -- an epoch
 
@@ -147,9 +166,36 @@ class Follower(NodeSupervisor):
         """End an epoch that is lost here, and tell the first node what its ranks may have to wait for."""
         before = self._local_status()
         if (loss := self._poll_local_ranks(self._held_up_elsewhere)) is not None:
-            self.end_epoch(EpochEnd(loss.cause, by_itself=False, kind=loss.kind, facts=loss.facts))
+            self._on_loss(EpochEnd(loss.cause, by_itself=False, kind=loss.kind, facts=loss.facts))
         elif self.phase == "ready" and before != self._local_status():
             self.report()
+
+    def _on_loss(self, end: EpochEnd) -> None:
+        if end.kind != "hang":
+            self.end_epoch(end)
+        elif self._hang is None:
+            self._hang = end
+            self.end_soon("hang", 2 * REPORT_TIMEOUT_S, lambda: end)  # the first node orders it before that
+            self.report()
+
+    def end_epoch(self, end: EpochEnd) -> None:
+        self._hang = None
+        self._snapshots = None
+        super().end_epoch(end)
+
+    def _send_snapshots(self) -> None:
+        """Sends them in one state only. The session loses none."""
+        if self._snapshots is None:
+            return
+        order, taking = self._snapshots
+        if not taking.poll():
+            return
+        self._snapshots = None
+        self.report()
+        assert self._unsent is not None and self._plan.join is not None
+        named = [replace(each, host=self._plan.join.host) for each in taking.snapshots()]
+        hang = HangState(has_verdict=self._hang is not None, number=order.number, snapshots=named)
+        self._unsent = replace(self._unsent, init_info={HANG_STATE: msgspec.to_builtins(hang)})
 
     def _local_status(self) -> tuple[bool, list[str]]:
         """Whether a rank here is in a long step, and the suspicions about this node."""
@@ -188,10 +234,15 @@ class Follower(NodeSupervisor):
     def _send_report(self, report: GroupReportMessage) -> None:
         ranks = self._shadows.by_rank(self._group, report.epoch) if report.phase == "ready" else {}
         busy, suspicions = self._local_status()
+        info: dict[str, object] | None = None
+        if report.phase == "down":
+            info = {FAILURE_FACTS: msgspec.to_builtins(self._facts)}
+        elif self._hang is not None:
+            info = {HANG_STATE: msgspec.to_builtins(HangState(has_verdict=True))}
         self._unsent = GroupState(
             epoch=report.epoch,
             phase=report.phase,
-            init_info={FAILURE_FACTS: msgspec.to_builtins(self._facts)} if report.phase == "down" else None,
+            init_info=info,
             cause=report.cause,
             kind=report.kind,
             pids={member.name: member.pid for member in report.members},

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -17,7 +18,14 @@ import msgspec
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.multinode import coordination
 from sglang_kevlar.cluster.multinode.node_supervisor import NodeSupervisor
-from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, MeetingMessage, encode
+from sglang_kevlar.cluster.multinode.protocol import (
+    HANG_STATE,
+    HangState,
+    HeldUpElsewhereMessage,
+    MeetingMessage,
+    SnapshotsMessage,
+    encode,
+)
 from sglang_kevlar.cluster.protocol import GroupState, StateMessage
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, Joined
@@ -26,9 +34,11 @@ from sglang_kevlar.config import keys
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.evidence import Site
 from sglang_kevlar.core.group_messages import GroupReportMessage, LossKind
 from sglang_kevlar.runtime.supervisor.commands import meeting_port
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
+from sglang_kevlar.runtime.supervisor.hang_reports import SnapshotRound
 
 #: the time between two log lines that name the missing nodes
 _LOG_INTERVAL_S = 30.0
@@ -48,6 +58,8 @@ class Head(NodeSupervisor):
         self._lost: EpochEnd | None = None
         self._waiting = ""
         self._logged_at = 0.0
+        #: of the last `SnapshotsMessage`
+        self._snapshots_number = 0
         super().__init__(paths, plan, group, **options)
 
     # -- the other nodes
@@ -96,6 +108,7 @@ class Head(NodeSupervisor):
         elif isinstance(event, StateMessage) and (rank := self._ranks.get(event.session)) is not None:
             self._keep_counters(rank, event.state)
             self._act(self._nodes.on_state(rank, event.state))
+            self._read_hang_state(rank, event)
         elif isinstance(event, Ended) and (rank := self._ranks.pop(event.session, None)) is not None:
             kind: LossKind = "left" if event.kind == "left" else "network"
             self.log(f"node {rank} is gone: {event.reason}")
@@ -145,6 +158,29 @@ class Head(NodeSupervisor):
     def _stop(self) -> None:
         super()._stop()
         self._act(self._nodes.end("the group shuts down"))
+
+    # -- hang reports
+
+    def _begin_snapshots(self, doomed: Site | None) -> SnapshotRound:
+        snapshots = super()._begin_snapshots(doomed)
+        self._snapshots_number += 1
+        order = encode(SnapshotsMessage(number=self._snapshots_number, doomed=doomed))
+        for session, rank in list(self._ranks.items()):  # a send may end a session
+            if (state := self._nodes.state(rank)) is not None:
+                snapshots.of_other_nodes[rank] = None
+                self._listener.requests(session, state.epoch, order)
+        return snapshots
+
+    def _read_hang_state(self, rank: int, event: StateMessage) -> None:
+        told = (event.state.init_info or {}).get(HANG_STATE)
+        if told is None or self.phase != "ready":
+            return
+        hang, snapshots = msgspec.convert(told, HangState), self._hang_reports.round
+        if snapshots is not None and hang.number == self._snapshots_number:
+            snapshots.of_other_nodes[rank] = hang.snapshots
+        if hang.has_verdict:
+            let_end = partial(self._listener.kill, event.session, event.state.epoch, "the hang report is taken")
+            self._hang_reports.on_verdict(self.epoch, "rank", let_end)
 
     # -- reports
 

@@ -8,6 +8,11 @@ import msgspec
 from msgspec import Meta
 
 from sglang_kevlar.config.configuration import Short
+from sglang_kevlar.core.evidence import Site
+from sglang_kevlar.core.hang_report import Snapshot
+
+#: The key of a node's `HangState` in its ``init_info``, while it is ready.
+HANG_STATE = "hang_state"
 
 
 class MeetingMessage(
@@ -28,10 +33,32 @@ class HeldUpElsewhereMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_u
     now: bool
 
 
-def encode(order: MeetingMessage | HeldUpElsewhereMessage) -> bytes:
+class SnapshotsMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="snapshots"):
+    """Take snapshots of this node's ranks for a hang report, and send them in a `HangState`."""
+
+    #: counts these orders
+    number: int
+    #: see `runtime.supervisor.hang_reports.SnapshotRound`
+    doomed: Site | None
+
+
+class HangState(msgspec.Struct, frozen=True, kw_only=True):
+    """What another node tells the first one for a hang report."""
+
+    #: Whether it has found that its ranks hang. It keeps them until the first node has taken the report.
+    has_verdict: bool = False
+    #: the `SnapshotsMessage` that ``snapshots`` answers; 0 if none
+    number: int = 0
+    snapshots: list[Snapshot] = []
+
+
+NodeOrder = MeetingMessage | HeldUpElsewhereMessage | SnapshotsMessage
+
+
+def encode(order: NodeOrder) -> bytes:
     return msgspec.msgpack.encode(order)
 
 
-def decode(payload: bytes) -> MeetingMessage | HeldUpElsewhereMessage:
+def decode(payload: bytes) -> NodeOrder:
     """Raises ValueError."""
-    return msgspec.msgpack.decode(payload, type=MeetingMessage | HeldUpElsewhereMessage)
+    return msgspec.msgpack.decode(payload, type=NodeOrder)

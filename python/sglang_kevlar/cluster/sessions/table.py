@@ -127,7 +127,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         del self.groups[g.id]
 
     def _apply(self, g: JoinedGroup, state: GroupState, now: float) -> list[Event]:
-        events: list[Event] = []
+        events = self._on_hang_report(g, state.hang_report(), None if g.state is None else g.state.epoch)
         if g.state is None or g.state.epoch != state.epoch:
             events += self._lose(g, Loss("report", f"superseded by its epoch {state.epoch}", now), now, kill=False)
             self._begin(g, g.epoch + 1, now)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 from collections.abc import Callable
 from typing import Any
@@ -21,7 +22,13 @@ from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, SUPERVISOR, SUSPECT_POLL_INTERVAL_S, Loss
-from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
+from sglang_kevlar.core.group_messages import (
+    REPORT_INTERVAL_S,
+    GroupReportMessage,
+    KillGroupMessage,
+    ProcessRef,
+    StalledMessage,
+)
 from sglang_kevlar.core.group_source import GroupSource, processes
 from sglang_kevlar.core.membership import Event, Group, GroupMembership, GroupReady
 from sglang_kevlar.core.ticks import until_next
@@ -30,6 +37,7 @@ from sglang_kevlar.runtime.monitor.compilers import CompilerWatch
 from sglang_kevlar.runtime.monitor.failure_watch import FailureWatch
 from sglang_kevlar.runtime.monitor.process_watch import ProcessWatch, observe
 from sglang_kevlar.runtime.processes.process import THREAD_END_CHECKS
+from sglang_kevlar.runtime.supervisor.hang_reports import REPORT_TIMEOUT_S
 from sglang_kevlar.runtime.switch_files import SwitchFiles
 
 logger = logging.getLogger(__name__)
@@ -53,6 +61,8 @@ class _Watched:
         self.kill_requested = -1
         #: fires when the frontend has to kill that epoch itself
         self.kill_timer: asyncio.TimerHandle | None = None
+        #: when the supervisor was last told of a stall
+        self.stall_told_at = -math.inf
 
     def supervisor(self) -> ProcessWatch | None:
         return next((w for ref, w in self.processes.items() if ref.name == SUPERVISOR), None)
@@ -264,6 +274,10 @@ class GroupMonitor(GroupSource):
             self._on_exit(group, dead[0])
             return
         self.act(self.table.on_observation(group, watched.epoch, obs, now))
+        lifecycle = self.table.groups[group].lifecycle
+        if lifecycle.is_ready and lifecycle.is_stalled and now - watched.stall_told_at >= REPORT_INTERVAL_S:
+            watched.stall_told_at = now
+            self._tell_supervisor(StalledMessage(group, watched.epoch))
 
     def _observe_supervisor(self, group: int) -> None:
         supervisor = self._watched[group].supervisor()
@@ -276,12 +290,8 @@ class GroupMonitor(GroupSource):
         first = order.epoch > watched.kill_requested
         watched.kill_requested = max(order.epoch, watched.kill_requested)
         # The supervisor also sees a process exit, and knows the cause better.
-        if watched.sender is not None and not (first and order.kind == "exit"):
-            frames = [watched.sender, msgspec.msgpack.encode(order)]
-            future = asyncio.ensure_future(self._socket.send_multipart(frames, flags=zmq.NOBLOCK))
-            future.add_done_callback(
-                lambda f: f.exception()
-            )  # the socket is gone or full; the kill below does not need this message
+        if not (first and order.kind == "exit"):
+            self._tell_supervisor(order)
         if order.epoch != watched.epoch or watched.kill_timer is not None:
             return
         supervisor = watched.supervisor()
@@ -289,7 +299,15 @@ class GroupMonitor(GroupSource):
         delay = SUPERVISOR_KILL_TIMEOUT_S if able else 0.0
         if able and order.site == "detokenizer":
             delay = HEALTHY_RANKS_KILL_TIMEOUT_S
+        if able and order.kind == "hang":
+            delay += REPORT_TIMEOUT_S
         watched.kill_timer = self._loop.call_later(delay, self._kill_members, order.group, order.epoch)
+
+    def _tell_supervisor(self, message: KillGroupMessage | StalledMessage) -> None:
+        """The message is lost if the socket is gone or full. Both kinds are repeated."""
+        if (sender := self._watched[message.group].sender) is not None:
+            sent = self._socket.send_multipart([sender, msgspec.msgpack.encode(message)], flags=zmq.NOBLOCK)
+            asyncio.ensure_future(sent).add_done_callback(lambda future: future.exception())
 
     def _kill_members(self, group: int, epoch: int) -> None:
         watched = self._watched[group]

@@ -37,8 +37,6 @@ _SWITCHES = re.compile(rb"^voluntary_ctxt_switches:\s*(\d+)", re.MULTILINE)
 RELOAD_SIGNALS = (signal.SIGHUP, signal.SIGUSR1)
 #: how long the children of a dead process have between SIGTERM and SIGKILL
 _TERM_GRACE_S = 1.0
-#: makes a rank or a detokenizer print the Python stacks of its threads; no library of SGLang's uses this signal
-DUMP_STACKS = signal.SIGRTMIN + 7
 
 
 #: Flags in /proc/PID/stat of a process that has received a fatal signal, or has begun to exit. The exit is

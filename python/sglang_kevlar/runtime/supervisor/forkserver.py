@@ -4,9 +4,9 @@ Importing SGLang takes most of the time of a restart. The fork server does only 
 its work immediately. This requires that the process has no second thread and no child, and has not initialized CUDA.
 Otherwise it reports why, and the supervisor starts members cold.
 
-The supervisor sends ``{"module": "...", "argv": [...]}`` over a socket, with three file descriptors: the member's
-standard error, the pipe for its status messages, and the pipe for its orders. The reply is ``{"pid": N}`` or
-``{"error": "..."}``. The member's parent exits immediately, so that the supervisor adopts the member
+The supervisor sends ``{"module": "...", "argv": [...]}`` over a socket, with four file descriptors: the member's
+standard error, the socket for its stacks, the pipe for its status messages, and the pipe for its orders. The reply is
+``{"pid": N}`` or ``{"error": "..."}``. The member's parent exits immediately, so that the supervisor adopts the member
 (`runtime.processes.linux.adopt_orphans`). The member then waits for one byte in the pipe of orders. If the pipe
 closes instead, the supervisor does not know of the member, which exits.
 """
@@ -34,7 +34,7 @@ from sglang_kevlar.runtime.processes.shutdown import outlast_drain
 
 #: the size limit of a message in bytes, and how many file descriptors come with a request
 MAX_MESSAGE_BYTES = 1 << 16
-DESCRIPTORS = 3
+DESCRIPTORS = 4
 #: The environment variable with the members' value of OMP_NUM_THREADS, or "" if they have none.
 OMP_ENV = "SGLANG_KEVLAR_OMP_NUM_THREADS"
 #: Threads do not survive a fork, so these variables keep imports from starting any. torch would start a pool. So would
@@ -127,7 +127,7 @@ def _fork(channel: socket.socket, data: bytes, descriptors: list[int]) -> int:
     return int(pid)
 
 
-def _become(module: str, argv: list[str], stderr: int, ready: int, orders: int) -> NoReturn:
+def _become(module: str, argv: list[str], stderr: int, stacks: int, ready: int, orders: int) -> NoReturn:
     """Run ``module`` in this process, as if Python had been started with it, and then exit."""
     status = 1
     try:
@@ -138,7 +138,7 @@ def _become(module: str, argv: list[str], stderr: int, ready: int, orders: int) 
             os._exit(1)
         die_with_parent()
         _restore_threads()
-        sys.argv = [module, *argv, "--ready-fd", str(ready), "--orders-fd", str(orders)]
+        sys.argv = [module, *argv, "--stacks-fd", str(stacks), "--ready-fd", str(ready), "--orders-fd", str(orders)]
         importlib.import_module(module).main()
         status = 0
     except BaseException:

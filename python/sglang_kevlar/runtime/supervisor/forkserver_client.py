@@ -126,10 +126,10 @@ class ForkServerClient:
         """
         self.warm = self._ready_at is not None and not self.suspect and not cold
 
-    def fork(self, name: str, command: Sequence[str], stderr: int, ready: int, orders: int) -> Child | None:
+    def fork(self, name: str, command: Sequence[str], descriptors: Sequence[int]) -> Child | None:
         """Fork a member, which runs ``command``, a Python module. Returns None if the member has to be started cold.
 
-        The member begins when it gets one byte (`orders.OrderWriter.release`).
+        ``descriptors``: see `forkserver`. The member begins when it gets one byte (`orders.OrderWriter.release`).
         """
         if not self.warm or self._channel is None:
             return None
@@ -137,7 +137,7 @@ class ForkServerClient:
         assert (python, option) == (sys.executable, "-m")
         request = json.dumps({"module": module, "argv": argv}).encode()
         try:
-            socket.send_fds(self._channel, [request], [stderr, ready, orders])
+            socket.send_fds(self._channel, [request], descriptors)
             reply = self._receive()
             if isinstance(pid := reply.get("pid"), int):
                 return self._adopt(name, pid)

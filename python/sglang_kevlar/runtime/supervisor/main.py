@@ -45,11 +45,12 @@ from sglang_kevlar.core.group_messages import (
     GroupReportMessage,
     KillGroupMessage,
     ProcessRef,
+    StalledMessage,
 )
 from sglang_kevlar.core.recovery import Obstacle, Obstacles
 from sglang_kevlar.runtime.monitor.failure_watch import FailureWatch
 from sglang_kevlar.runtime.processes.linux import adopt_orphans, identify
-from sglang_kevlar.runtime.processes.process import DUMP_STACKS, forget, reap_adopted, record
+from sglang_kevlar.runtime.processes.process import forget, reap_adopted, record
 from sglang_kevlar.runtime.processes.run_dir import end_recorded
 from sglang_kevlar.runtime.processes.shutdown import SIGNAL_GRACE_S, Stage
 from sglang_kevlar.runtime.processes.status import StatusWriter
@@ -58,6 +59,7 @@ from sglang_kevlar.runtime.supervisor.commands import Commands, engine_commands,
 from sglang_kevlar.runtime.supervisor.companions import Companions
 from sglang_kevlar.runtime.supervisor.controller import EpochController, EpochEnd, RecoveryMethod
 from sglang_kevlar.runtime.supervisor.forkserver_client import ForkServerClient
+from sglang_kevlar.runtime.supervisor.hang_reports import HangReports, SnapshotRound
 from sglang_kevlar.runtime.supervisor.member import EarlyEnds, Member, has_failed_by_itself
 from sglang_kevlar.runtime.supervisor.new_processes import NewProcesses
 from sglang_kevlar.runtime.supervisor.orders import Order, Rendezvous
@@ -72,8 +74,6 @@ from sglang_kevlar.runtime.switch_files import SwitchFiles
 _FAULT_SIGNALS = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)
 #: How long to wait after a report before acting on it. The frontend has usually received it by then.
 _REPORT_DELIVERY_S = 0.05
-#: time for a hanging epoch to log its stacks; less than the frontend waits before it kills the epoch itself
-_STACKS_WITHIN_S = 0.3
 #: How long killed members may delay a new plan. A rank on a dead GPU may never exit.
 _NEW_PLAN_TIMEOUT_S = 10.0
 
@@ -155,6 +155,7 @@ class Supervisor(EpochController[Member]):
         )
         context = SupervisorContext(paths, plan, group, self, self._companions)
         self._plugins = [plugin(context) for plugin in plugins]
+        self._hang_reports = HangReports(self._begin_snapshots, self.log)
         self._early = EarlyEnds(self._watch, self._unwatch, self._on_early_end)
         self._standby = WarmStandby(self, self._promote_member, self._why_state_is_unusable, self._why_no_capacity)
         ruled_out: Obstacles = {}
@@ -200,7 +201,7 @@ class Supervisor(EpochController[Member]):
             if now >= self._start_at():
                 self._start()
             self._early.step()
-            if now >= self._next_report:
+            if self._hang_reports.poll() or now >= self._next_report:
                 self.report()
             for source, _ in self._poller.poll(self._timeout_ms()):
                 # An earlier handler in this loop iteration may have removed this one.
@@ -239,7 +240,8 @@ class Supervisor(EpochController[Member]):
         """Handle messages from other hosts. The supervisors of multi-node groups override this."""
 
     def _timeout_ms(self) -> int:
-        deadline = min(self._next_report, self._next_deadline(), self._forks.next_deadline, self._early.next_deadline)
+        parts = self._forks, self._early, self._hang_reports
+        deadline = min(self._next_report, self._next_deadline(), *(part.next_deadline for part in parts))
         return max(0, int((deadline - clock.monotonic()) * 1000) + 1)
 
     def _watch(self, source: object, handler: Callable[[], None], flags: int = zmq.POLLIN) -> None:
@@ -286,6 +288,7 @@ class Supervisor(EpochController[Member]):
         self._watch(member.process.exit_fd, partial(self._on_exit, member))
         self._watch(member.ready_fd, partial(self._read_status, member))
         self._watch(member.stderr.fileno(), partial(self._on_stderr, member))
+        self._watch(member.stacks.fileno(), partial(self._on_stacks, member))
         return member
 
     def _read_status(self, member: Member) -> None:
@@ -339,6 +342,7 @@ class Supervisor(EpochController[Member]):
         return replace(facts, diagnosis=facts.diagnosis or self._switches.diagnose(self.epoch))
 
     def end_epoch(self, end: EpochEnd) -> None:
+        self._hang_reports.on_epoch_end()
         facts = self._examine(end)
         if self.phase == "ready":
             self._had_crashed = end.by_itself and not facts.has_lost_peer and not facts.is_injected
@@ -383,6 +387,16 @@ class Supervisor(EpochController[Member]):
         if self._terminal.waiting:
             self._watch(self._terminal.fileno(), self._on_terminal, zmq.POLLOUT)
 
+    def _on_stacks(self, member: Member) -> None:
+        self._terminal.write(self._hang_reports.read_from(member))
+        if member.stacks.closed:
+            self._unwatch(member.stacks.fileno())
+
+    def _begin_snapshots(self, doomed: Site | None) -> SnapshotRound:
+        """``doomed``: see `SnapshotRound`."""
+        page_of = partial(self._paths.heartbeat, self._group, self.epoch)
+        return SnapshotRound(self.members.values(), page_of, doomed, self._plan.kevlar.hang_timeout)
+
     def _on_terminal(self) -> None:
         self._terminal.flush()
         if not self._terminal.waiting:
@@ -406,6 +420,7 @@ class Supervisor(EpochController[Member]):
         )
         self._unwatch(member.ready_fd)
         self._unwatch(member.stderr.fileno())
+        self._unwatch(member.stacks.fileno())
         member.close()
         group_files.remove_gauges(self._paths, member.process.pid)
         self._dead.append(member)
@@ -490,31 +505,27 @@ class Supervisor(EpochController[Member]):
 
     def _on_message(self, control: zmq.Socket[bytes]) -> None:
         try:
-            message = msgspec.msgpack.decode(control.recv(zmq.NOBLOCK), type=KillGroupMessage)
+            message = msgspec.msgpack.decode(control.recv(zmq.NOBLOCK), type=KillGroupMessage | StalledMessage)
         except (zmq.Again, msgspec.DecodeError) as error:
             if not isinstance(error, zmq.Again):
                 self.log(f"ignored a message that is not ours: {error}")
             return
         if message.group != self._group or self._plan.why_idle:
             return
-        if message.kind == "hang" and message.epoch == self.epoch:
-            self._dump_stacks(message.cause, message.site)
+        is_serving = message.epoch == self.epoch and self.phase == "ready"
+        if isinstance(message, StalledMessage):
+            if is_serving:
+                self._hang_reports.on_stall(self.epoch)
+            return
         if message.kind == "unfit":
             self._on_refused(message.epoch)
         if message.urgent:
             self._skip_backoff(message.epoch)
-        self._on_kill_order(message.epoch, message.cause, message.planned, message.site)
-
-    def _dump_stacks(self, cause: str, site: Site) -> None:
-        """Make the members of a hanging epoch log their Python stacks, and end the epoch shortly afterwards."""
-        if self.phase != "ready" or "order" in self._pending_failures:
-            return
-        pids = ", ".join(f"{member.name} (pid {member.process.pid})" for member in self.members.values())
-        self.log(f"epoch {self.epoch} hangs; the Python stacks of {pids} follow")
-        for member in self.members.values():
-            member.process.signal(DUMP_STACKS)
-        facts = FailureFacts(site)
-        self.end_soon("order", _STACKS_WITHIN_S, lambda: dataclasses.replace(self._given_up(cause), facts=facts))
+        obey = partial(self._on_kill_order, message.epoch, message.cause, message.planned, message.site)
+        if message.kind == "hang" and is_serving:
+            self._hang_reports.on_verdict(self.epoch, message.site, obey)
+        else:
+            obey()
 
     def report(self) -> None:
         now = clock.monotonic()
@@ -537,6 +548,7 @@ class Supervisor(EpochController[Member]):
             formed_s=self._ready_at - self.started_at if ready and self._ready_at is not None else 0.0,
             next_epoch="starting" if must_wait else self._standby.state,
             next_number=self._standby.number if self._standby.is_complete else None,
+            hang_report=self._hang_reports.recent,
         )
         self._send_report(report)
 

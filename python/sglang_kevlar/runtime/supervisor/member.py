@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from sglang_kevlar.config.plan import EXIT_WEIGHTS_GONE, member_record
 from sglang_kevlar.core import clock
+from sglang_kevlar.runtime.monitor.stacks import StackClient
 from sglang_kevlar.runtime.processes.linux import open_threads
 from sglang_kevlar.runtime.processes.process import THREAD_END_CHECKS, describe_exit, spawn
 from sglang_kevlar.runtime.processes.status import StatusReader
@@ -29,20 +30,23 @@ class Member:
         #: the message with which the process reported that it is ready
         self.init_info: dict[str, object] | None = None
         self.stderr = MemberStderr()
+        self.stacks = StackClient()
         self._status = StatusReader()
         self._orders = OrderWriter()
         ready, stderr, orders = self._status.writer, self.stderr.writer, self._orders.reader
-        forked = warm.fork(name, command, stderr, ready, orders)
+        stacks = self.stacks.theirs.fileno()
+        forked = warm.fork(name, command, [stderr, stacks, ready, orders])
         if forked is not None:
             self._orders.release()  # a forked process waits until the supervisor knows its pid
-        command = [*command, "--ready-fd", str(ready), "--orders-fd", str(orders)]
+        command = [*command, "--stacks-fd", str(stacks), "--ready-fd", str(ready), "--orders-fd", str(orders)]
         try:
-            self.process = forked or spawn(name, command, pass_fds=[ready, orders], stderr=stderr)
+            self.process = forked or spawn(name, command, pass_fds=[stacks, ready, orders], stderr=stderr)
         except OSError:
             self.close()
             raise
         finally:
             self.stderr.close_writer()
+            self.stacks.theirs.close()
             self._orders.close_reader()
             os.close(ready)
 
@@ -93,6 +97,7 @@ class Member:
         self._status.close()
         self._orders.close()
         self.stderr.close()
+        self.stacks.close()
 
 
 def has_failed_by_itself(status: int) -> bool:
