@@ -35,7 +35,7 @@ class Eligibility:
 
     def is_served(self, request: InFlight) -> bool:
         """Whether a serving or a borrowed group has the weights for this request, and fits it."""
-        if self.groups.limits.steps or request.entry.needed_weights_id:
+        if self.groups.limits.steps or request.entry.needed_weights_id or self.adapter_holders(request):
             return bool(self._fitting(request))
         return self.groups.router.any_serves(self.weights_for(request.entry)) or bool(self.borrowable(request))
 
@@ -67,6 +67,14 @@ class Eligibility:
         serving = self.groups.router.groups
         return bool(serving) and not _with_weights_id(entry, serving)
 
+    def adapter_holders(self, request: InFlight) -> frozenset[int]:
+        """The external workers that have the request's adapter, and serve or are only suspect. No other group gets the
+        request, unless there are none."""
+        if (adapter := request.adapter) is None:
+            return frozenset()
+        holders = (each.lifecycle for each in self.groups.channels.values() if adapter in each.lifecycle.adapters)
+        return frozenset(each.group for each in holders if _may_serve(each))
+
     def size_class(self, request: InFlight) -> Hashable:
         """Equal for requests that fit the same groups."""
         limits = self.groups.limits
@@ -80,6 +88,8 @@ class Eligibility:
             return borrowable
         limits = self.groups.limits
         loads = _with_weights_id(request.entry, self.groups.router.with_weights(self.weights_for(request.entry)))
+        if holders := self.adapter_holders(request):
+            loads = {group: load for group, load in loads.items() if group in holders}
         return limits.candidates(self._context_need(request), loads) if limits.steps else loads
 
     def _without_closed(self, loads: Loads) -> Loads:
@@ -107,13 +117,16 @@ class Eligibility:
         return is_exact and request.resumes_reliably and self.may_migrate(request)
 
     def supporting(self, request: InFlight, loads: Loads) -> Loads:
-        """Those of ``loads`` to which a request may move by choice: they have its weights, and support its context or
-        all that its group does."""
+        """Those of ``loads`` to which a request may move by choice: they have its weights and its adapter, and support
+        its context or all that its group does."""
         if len(request.refused_by) >= MAX_REFUSALS:
             return {}
         loads = self._without_closed(_with_weights_id(request.entry, loads))
         if request.refused_by:
             loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
+        adapter = request.adapter
+        if adapter is not None and adapter in self._channel_of(request).lifecycle.adapters:
+            loads = {group: load for group, load in loads.items() if adapter in load.lifecycle.adapters}
         if not self.groups.limits.steps:
             return loads
         source = self._channel_of(request).lifecycle
@@ -144,6 +157,12 @@ class Eligibility:
 
     def _channel_of(self, request: InFlight) -> Channel:
         return self.groups.channel(request.attempt.group)
+
+
+def _may_serve(lifecycle: GroupLifecycle) -> bool:
+    is_kept_out = lifecycle.is_cordoned or lifecycle.known.is_last_resort
+    is_only_suspect = lifecycle.is_up_to_date and bool(lifecycle.suspicions) and not is_kept_out
+    return lifecycle.known.worker_type != "prefill" and (lifecycle.serves or is_only_suspect)
 
 
 def _can_replace(target: Channel, source: Channel) -> bool:

@@ -235,7 +235,8 @@ class Failover(ABC, Generic[RequestT]):
                 return
             self.route()
             serving = ", ".join(map(str, sorted(self.groups.router.groups)))
-            logger.info("%s is up to date; groups that serve: %s", channel.lifecycle, serving)
+            state = "has other weights" if channel.lifecycle.known.weights_differ else "is up to date"
+            logger.info("%s %s; groups that serve: %s", channel.lifecycle, state, serving)
 
     async def _receive(self, channel: Channel) -> None:
         while not channel.closed:

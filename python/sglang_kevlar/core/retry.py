@@ -67,7 +67,7 @@ class Retries:
         if fault.kind is FaultKind.NOT_RESUMED:
             return Step.END if dispatcher.try_elsewhere(request) else Step.PASS_ON
         if fault.kind is FaultKind.NO_ADAPTER:
-            self.groups.channels[attempt.group].lifecycle.adapters.discard(request.adapter or "")
+            self.groups.channel(attempt.group).lifecycle.adapters.discard(request.adapter or "")
         has_failed_over = entry.redirects > entry.uncounted_migrations
         if fault.may_be_overload and (request.delivered_tokens or has_failed_over):
             fault = replace(fault, kind=FaultKind.QUEUE_FULL)  # it waits, where a few quick retries would end it

@@ -29,7 +29,7 @@ class WaitReason(StrEnum):
     """The values are in the status, the metrics and the log."""
 
     NO_REPLICA = "no_replica"
-    #: No serving group has the weights that the request needs.
+    #: No serving group has the weights or the adapter that the request needs.
     WEIGHTS = "weights"
     #: No serving group supports its context.
     CONTEXT = "context"
@@ -113,7 +113,8 @@ class WaitingRequests:
         request = self._in_flight[rid]
         entry = request.entry
         size_class, lenders = self._eligibility.size_class(request), self._groups.borrowing.queue_key(request)
-        return entry.weights, entry.needed_weights_id, size_class, lenders, self._trials.standing(rid)
+        holders = self._eligibility.adapter_holders(request)
+        return entry.weights, entry.needed_weights_id, size_class, lenders, holders, self._trials.standing(rid)
 
     # ---- which request may go ------------------------------------------------------------------------------------
 
@@ -184,7 +185,9 @@ class WaitingRequests:
             return WaitReason.NO_REPLICA
         has_name = router.any_serves(self._eligibility.weights_for(request.entry))
         has_weights = has_name and not self._eligibility.lacks_weights(request.entry)
-        return WaitReason.CONTEXT if has_weights else WaitReason.WEIGHTS
+        holders = self._eligibility.adapter_holders(request)
+        lacks_adapter = bool(holders) and holders.isdisjoint(router.groups)
+        return WaitReason.CONTEXT if has_weights and not lacks_adapter else WaitReason.WEIGHTS
 
     def _awaits_restart(self, request: InFlight) -> bool:
         """Whether a trial has to wait for a group that is due back."""

@@ -299,3 +299,18 @@ def test_responses_survive_repeated_prefill_and_decode_crashes(tmp_path) -> None
 
     quick: dict[str, Any] = {"restart_backoff": 0.01, "poison_deaths": 1000, "max_redirects": 1000}
     play(script, tmp_path, how=[{**PREFILL, "per_token": 0.0005}] * 2 + [DECODE] * 2, **quick)
+
+
+def test_request_for_an_adapter_gets_the_prefill_worker_that_has_it(tmp_path) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
+        lacking, having, decode = servers
+        having.adapters.add("a")
+        decode.adapters.add("a")
+        await world.serving(1)
+        await world.until(lambda: "a" in world.groups.known(1).lifecycle.adapters)
+        clients = [world.ask(f"r{i}", [i + 1, 2], 3, adapter="a") for i in range(6)]
+        await ends(*clients)
+        assert [len(client.tokens) for client in clients] == [3] * 6
+        assert (len(requests(lacking)), len(requests(having))) == (0, 6)
+
+    play(script, tmp_path, how=[role | {"info": {"enable_lora": True}} for role in (PREFILL, PREFILL, DECODE)])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ from kevlar_testing.fakes.mock_fleet import RIGHT, Fleet, fleets
 from kevlar_testing.fakes.mock_worker import StandIn
 from kevlar_testing.fakes.relay_world import eventually
 from kevlar_testing.net.worker_proxies import worker_proxy
-from sglang_kevlar.router.workers import source
+from sglang_kevlar.router.workers import monitor, source
 from sglang_kevlar.server.group_admin import GroupAdmin
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
@@ -126,3 +127,70 @@ async def test_restart_behind_a_proxy_is_noticed_although_no_poll_fails(fleet) -
             assert differing(ours) == [0] and not ours.failovers
         finally:
             await replacement.die()
+
+
+# ---- adapters --------------------------------------------------------------------------------------------------------
+
+
+async def load_adapter(ours: Fleet, *groups: int) -> None:
+    for group in groups:
+        ours.workers[group].adapters.add("a")
+    await eventually(lambda: all("a" in known(ours, group).lifecycle.adapters for group in groups))
+
+
+@streamed_or_not
+async def test_requests_for_an_adapter_avoid_the_worker_that_has_lost_it(fleet, stream: bool) -> None:
+    async with fleet(info=LORA) as ours:
+        await load_adapter(ours, 0, 1)
+        await restart(ours, 0)
+        assert await asyncio.gather(*(ours.ask(stream, 2, adapter="a") for _ in range(24))) == [RIGHT] * 24
+        assert ours.tries == [0, 24]
+        assert [await ours.ask(stream, 2) for _ in range(2)] == [RIGHT] * 2 and ours.tries == [1, 25]
+
+
+@streamed_or_not
+async def test_adapter_that_no_poll_has_shown_yet_is_found(fleet, monkeypatch, stream: bool) -> None:
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 60.0)
+    async with fleet(3, LORA) as ours:
+        ours.workers[2].adapters.add("a")
+        assert await ours.ask(stream, 2, adapter="a") == RIGHT and ours.tries[2] == 1
+
+
+@streamed_or_not
+async def test_client_gets_the_refusal_of_an_adapter_that_no_worker_has(fleet, stream: bool) -> None:
+    async with fleet(6, LORA, error_budget=1) as ours:
+        result = await ours.ask(stream, adapter="typo")
+        assert result.status == 400 and "never been loaded" in result.message
+        assert sum(ours.tries) == 4 and not ours.failovers
+
+
+async def test_evicted_adapter_still_counts_and_an_unloaded_one_costs_one_try(fleet) -> None:
+    async with fleet(info=LORA) as ours:
+        await load_adapter(ours, 0, 1)
+        ours.workers[0].evicted.add("a")
+        ours.workers[0].adapters.add("b")
+        await eventually(lambda: "b" in known(ours, 0).lifecycle.adapters)
+        assert [await ours.ask(tokens=2, adapter="a") for _ in range(4)] == [RIGHT] * 4 and ours.tries == [2, 2]
+        ours.workers[0].adapters.remove("a")
+        assert [await ours.ask(tokens=2, adapter="a") for _ in range(4)] == [RIGHT] * 4 and ours.tries == [3, 6]
+
+
+async def test_request_waits_for_the_only_worker_with_its_adapter_while_that_is_suspect(fleet) -> None:
+    async with fleet(info=LORA) as ours:
+        await load_adapter(ours, 0)
+        ours.workers[0].ends = True
+        await eventually(lambda: ours.serving == [1])
+        result = ours.ask(tokens=2, adapter="a")
+        await eventually(lambda: len(ours.failover.dispatcher.waiting))
+        assert await ours.ask(tokens=2) == RIGHT, "it keeps no other request waiting"
+        ours.workers[0].ends = False
+        assert await result == RIGHT and ours.tries == [1, 1]
+
+
+async def test_drain_leaves_a_stream_on_the_only_worker_with_its_adapter(fleet) -> None:
+    async with fleet(info=LORA) as ours:
+        await load_adapter(ours, 0)
+        stream = await ours.begin(tokens=150, adapter="a")
+        drain(ours, 0, 0.0)
+        assert await ours.failover.drainer.migrate_away(0) == 1
+        assert await stream == RIGHT and ours.tries == [1, 0]
