@@ -41,6 +41,8 @@ class MockProxy:
         self.is_intercepted: Callable[[str], bool] = lambda path: True
         #: the paths that `reply` has answered
         self.intercepted: list[str] = []
+        #: whether it removes ``Content-Type``, and whether it sends a stream only when that is complete
+        self.strips = self.buffers = False
         self._idle_timeout_s = idle_timeout_s
         self._forwarded = 0
         self.session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, force_close=True))
@@ -58,7 +60,7 @@ class MockProxy:
             return _response(self.reply)
         self._forwarded += 1
         url = self.targets[self._forwarded % len(self.targets)] + request.path_qs
-        response = web.StreamResponse()
+        response = _UntypedResponse() if self.strips else web.StreamResponse()
         try:
             async with asyncio.timeout(self._idle_timeout_s):
                 upstream = await self.session.request(request.method, url, data=body, headers=request.headers)
@@ -68,6 +70,10 @@ class MockProxy:
             _cut(request)
             return response
         try:
+            if self.buffers:
+                return web.Response(
+                    status=upstream.status, body=await upstream.read(), content_type=upstream.content_type
+                )
             response.set_status(upstream.status)
             response.content_type = upstream.content_type
             await response.prepare(request)
@@ -78,6 +84,12 @@ class MockProxy:
         finally:
             upstream.close()
         return response
+
+
+class _UntypedResponse(web.StreamResponse):
+    async def _write_headers(self) -> None:
+        del self.headers["Content-Type"]  # aiohttp would add one that is missing any earlier
+        await super()._write_headers()
 
 
 def _response(reply: Reply) -> web.Response:

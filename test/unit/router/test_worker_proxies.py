@@ -15,7 +15,7 @@ from kevlar_testing.fakes.mock_worker import StandIn
 from kevlar_testing.fakes.relay_world import eventually
 from kevlar_testing.net import balancer
 from kevlar_testing.net.worker_proxies import NOT_FOUND, UNAVAILABLE, Reply, worker_proxy
-from sglang_kevlar.router.workers import model_info, source, worker_channel
+from sglang_kevlar.router.workers import model_info, monitor, source, worker_channel
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
@@ -138,6 +138,7 @@ async def test_request_waits_for_the_only_worker_whatever_its_proxy_answers(flee
         assert await result == RIGHT
 
 
+@slow
 @pytest.mark.parametrize("reply", [NOT_FOUND, UNAVAILABLE], ids=["404", "503"])
 async def test_streams_stay_and_new_requests_leave_when_a_proxy_drops_the_route(fleet, reply: Reply) -> None:
     async with fleet(behind=behind()) as ours:
@@ -147,6 +148,15 @@ async def test_streams_stay_and_new_requests_leave_when_a_proxy_drops_the_route(
         assert "/generate" in ours.proxies[0].intercepted
         assert ours.tries == [1, 4] and not stream.done() and not ours.failovers
         stream.cancel()
+
+
+async def test_requests_that_fail_together_share_their_polls(fleet, monkeypatch) -> None:
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 60.0)
+    async with fleet(1, behind=behind()) as ours:
+        ours.proxies[0].reply = UNAVAILABLE
+        channel = ours.failover.groups.channels[0]
+        answers = await asyncio.gather(*(channel._is_replaced_by_proxy() for _ in range(1000)))
+        assert all(answers) and ours.proxies[0].intercepted.count("/model_info") <= 3
 
 
 @slow
@@ -180,6 +190,7 @@ async def test_request_that_every_proxy_refuses_ends_within_its_budget(fleet, st
         assert sum(len(proxy.intercepted) for proxy in ours.proxies) == tries and not ours.failovers
 
 
+@slow
 async def test_proxy_that_sheds_load_with_503_ends_no_stream_and_no_epoch(fleet, monkeypatch) -> None:
     monkeypatch.setattr(worker_channel, "QUEUE_FULL_INTERVAL_S", 0.01)
     async with fleet(behind=behind(), error_budget=1) as ours:
@@ -214,6 +225,7 @@ async def test_long_response_outlasts_a_rate_limit_on_polls_and_probes(fleet) ->
         assert await result == RIGHT and ours.tries == [1] and not ours.failovers
 
 
+@slow
 async def test_worker_serves_behind_a_proxy_that_does_not_forward_model_info(fleet) -> None:
     async with fleet(1, behind=behind(), restart_backoff=0.01) as ours:
         (proxy,) = ours.proxies
@@ -222,6 +234,17 @@ async def test_worker_serves_behind_a_proxy_that_does_not_forward_model_info(fle
         await eventually(lambda: proxy.intercepted.count("/model_info") > 4)
         await eventually(lambda: status_of(ours)["state"] == "ready")
         assert await ours.ask(tokens=3) == RIGHT
+
+
+@slow
+@pytest.mark.parametrize("change", ["strips", "buffers"])
+async def test_stream_passes_a_proxy_that_strips_its_type_or_buffers_it(fleet, change: str) -> None:
+    async with fleet(1, behind=behind()) as ours:
+        setattr(ours.proxies[0], change, True)
+        result = await ours.begin(tokens=100)
+        if change == "strips":
+            await eventually(lambda: any(each.delivered_tokens for each in ours.failover.dispatcher.in_flight.values()))
+        assert await result == RIGHT and ours.tries == [1]
 
 
 @pytest.mark.parametrize("fleet", ["relay"], indirect=True)
@@ -274,6 +297,7 @@ async def test_weight_update_moves_no_request(fleet, reports_in_server_info: boo
         stream.cancel()
 
 
+@slow
 async def test_name_with_several_workers_of_one_model_keeps_its_epoch(fleet) -> None:
     same = {"served_model_name": "name"}
     async with server(model_path="/b/m", weight_version="v2", **same) as sibling, fleet(2, same, behind()) as ours:
@@ -283,6 +307,7 @@ async def test_name_with_several_workers_of_one_model_keeps_its_epoch(fleet) -> 
         assert ours.serving == [0, 1] and not ours.failovers and sibling.asked
 
 
+@slow
 async def test_name_with_workers_of_two_models_does_not_return(fleet) -> None:
     async with server(model_path="other") as other, fleet(behind=behind()) as ours:
         proxy = ours.proxies[0]

@@ -85,6 +85,7 @@ async def test_operator_readmits_a_worker_but_not_by_ending_the_drain_of_its_res
         assert ours.serving == [1]
 
 
+@pytest.mark.slow
 async def test_outdated_worker_serves_only_while_no_other_does(fleet) -> None:
     async with fleet() as ours:
         await update(ours, 0, 1)
@@ -164,6 +165,7 @@ async def test_client_gets_the_refusal_of_an_adapter_that_no_worker_has(fleet, s
         assert sum(ours.tries) == 4 and not ours.failovers
 
 
+@pytest.mark.slow
 async def test_evicted_adapter_still_counts_and_an_unloaded_one_costs_one_try(fleet) -> None:
     async with fleet(info=LORA) as ours:
         await load_adapter(ours, 0, 1)
@@ -187,6 +189,7 @@ async def test_request_waits_for_the_only_worker_with_its_adapter_while_that_is_
         assert await result == RIGHT and ours.tries == [1, 1]
 
 
+@pytest.mark.slow
 async def test_drain_leaves_a_stream_on_the_only_worker_with_its_adapter(fleet) -> None:
     async with fleet(info=LORA) as ours:
         await load_adapter(ours, 0)

@@ -105,6 +105,11 @@ class WorkerMonitor:
         #: Why the worker was silent at the last poll that has shown anything; empty if it was not.
         self._why_silent = ""
         self._was_throttled = False
+        #: The polls for failed requests: how many have begun, and the reply and number of the last one that has ended.
+        self._shared_polls = 0
+        self._shared_reply = _Reply()
+        self._shared_reply_number = 0
+        self._shared_poll_lock = asyncio.Lock()
         self.silence = WorkerSilence(args)
         #: Chooses each request's DP rank; None leaves that to the worker.
         self.ranks = DpRankChoice(facts.ranks, args) if args.dp_aware and facts.ranks > 1 else None
@@ -157,10 +162,16 @@ class WorkerMonitor:
             return False
 
     async def _ask_for_request(self, lifecycle: GroupLifecycle) -> _Reply:
-        reply = await self._ask()
-        if reply.is_from_proxy and lifecycle.is_ready:
-            self._on_suspicion(reply.why_silent)  # until the next poll, more requests would fail in the same way
-        return reply
+        """All requests of a worker may fail at once, so they share the first poll that begins after this call."""
+        earlier_polls = self._shared_polls
+        async with self._shared_poll_lock:
+            if self._shared_reply_number <= earlier_polls:
+                self._shared_polls += 1
+                reply = self._shared_reply = await self._ask()
+                self._shared_reply_number = self._shared_polls
+                if reply.is_from_proxy and lifecycle.is_ready:
+                    self._on_suspicion(reply.why_silent)  # until the next poll, more requests would fail alike
+            return self._shared_reply
 
     @property
     def _tokens(self) -> int:
