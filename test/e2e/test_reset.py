@@ -8,7 +8,6 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -30,8 +29,10 @@ from kevlar_testing.e2e.raised_faults import (
     WORN_PROMPT_TOKENS,
     RaisedFaults,
 )
+from kevlar_testing.e2e.resets import FLAGS, MARKED, NO_AUDITS, TP_2, last_recovery, ranks, servers, through
 from kevlar_testing.e2e.server import ON_GPU, Server
 from kevlar_testing.e2e.single_group import HOST_TIER
+from kevlar_testing.e2e.speculation import command_line
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import (
     RECOMPUTED,
@@ -40,8 +41,6 @@ from kevlar_testing.e2e.token_requests import (
     request,
     run_all,
     tokens,
-    update,
-    wait_linked,
 )
 from kevlar_testing.gpu_simulated import compiled
 from kevlar_testing.release_lines import IS_0_5, NOT_APPLICABLE
@@ -55,12 +54,6 @@ pytestmark = [
 ]
 slow = pytest.mark.slow
 
-FLAGS = ("--next-epoch", "off", "--sleep-on-idle", "--enable-metrics", "--max-total-tokens", "4000")
-TP_2 = ("--tp-size", "2")
-#: An audit's probe in a failed batch would take the blame, and switch the audits off.
-NO_AUDITS = ("--audit-share", "0")
-MARKED = request(tokens(200, 1), NEW_TOKENS, return_logprob=True)
-
 
 @pytest.fixture
 def faults(tmp_path: Path) -> RaisedFaults:
@@ -69,37 +62,8 @@ def faults(tmp_path: Path) -> RaisedFaults:
 
 @pytest.fixture
 def serve(models: Path, tmp_path: Path) -> Iterator[Callable[..., Server]]:
-    with ExitStack() as stack:
-
-        def start(faults: Any, *flags: str, groups: int = 1, **env: str) -> Server:
-            model, log, env = models / "llama-f32", tmp_path / "log", faults.environment | env
-            server = stack.enter_context(Server(model, log, *FLAGS, *NO_AUDITS, *flags, groups=groups, env=env))
-            if "--shadow-memory" not in flags:
-                wait_linked(server)
-            return server
-
+    with servers(models, tmp_path) as start:
         yield start
-
-
-def ranks(server: Server, group: int = 0) -> list[int]:
-    return server.group(group)["pids"]["ranks"]
-
-
-def last_recovery(server: Server) -> tuple[str, str]:
-    status = server.wait(lambda status: status["failovers"] and status["failovers"][-1]["recovery"], "a recovery", 120)
-    recovery = status["failovers"][-1]["recovery"]
-    return recovery["method"], recovery["reason"]
-
-
-def through(server: Server, expected: Answer, method: str, reason: str) -> Answer:
-    """Run the request at which the planted fault strikes. The reason is why no faster method was used."""
-    before, failovers = ranks(server), len(server.status()["failovers"])
-    answer = MARKED.run(server.url)
-    assert_same([expected], [answer])
-    assert len(server.status()["failovers"]) == failovers + 1
-    assert last_recovery(server) == (method, reason), server.log_end()
-    assert (ranks(server) == before) == (method == "reset")
-    return answer
 
 
 def mixed_cases() -> list[Case]:
@@ -250,25 +214,48 @@ def test_a_doubt_of_a_rank_means_new_processes(serve, faults, models) -> None:
 
 
 @slow
-def test_updated_weights_rule_a_reset_out(serve, faults, models) -> None:
+def test_changed_settings_rule_a_reset_out(serve, faults) -> None:
     server = serve(faults)
-    update(server, models / "llama-f32")
+    httpx.post(f"{server.url}/slow_down", json={"forward_sleep_time": 0.001}).raise_for_status()
     expected = MARKED.run(server.url)
     faults.plant(IN_RESULT)
     through(server, expected, "new_processes", "changed_state")
-    before = ranks(server)
-    server.kill(0, "detokenizer")
-    server.wait_ready()
-    assert last_recovery(server) == ("new_processes", "changed_state") and ranks(server) != before
 
 
 @slow
-def test_adapters_rule_a_reset_out(serve, faults, models) -> None:
-    server = serve(faults, "--enable-lora", "--lora-paths", f"one={models / 'lora'}")
+@pytest.mark.parametrize("setup", ["plain", "NGRAM", "EAGLE", "HiCache", "LoRA"])
+def test_no_kept_part_uses_a_replaced_one(serve, faults, models, setup) -> None:
+    others = {"plain": (), "HiCache": HOST_TIER, "LoRA": ("--lora-paths", f"one={models / 'lora'}")}
+    server = serve(faults, *(others[setup] if setup in others else command_line(models, setup)))
     expected = MARKED.run(server.url)
+    faults.examine_resets()
     faults.plant(IN_RESULT)
-    through(server, expected, "new_processes", "unsupported")
-    assert "--enable-lora" in server.status()["failovers"][-1]["recovery"]["explanation"]
+    through(server, expected, "reset", "off")
+    assert faults.findings == [[]]
+    if setup == "NGRAM":
+        corpus = {"corpus_id": "one", "documents": ["The capital of France is Paris."]}
+        assert httpx.post(f"{server.url}/add_external_corpus", json=corpus, timeout=60).json()["success"]
+        assert len(server.status()["failovers"]) == 1
+
+
+@slow
+def test_a_restarted_rank_that_rounds_differently_from_the_first_one_resets(serve, faults) -> None:
+    server = serve(faults, model="llama-bf16")
+    server.kill(0)  # the next process has the reference from the first one
+    server.wait_ready()
+    before = ranks(server)
+    faults.plant(IN_RESULT, damage="rounding")
+    assert MARKED.run(server.url).done
+    assert last_recovery(server) == ("reset", "off") and ranks(server) == before
+
+
+@slow
+def test_a_fault_that_only_batches_without_logprobs_have_means_new_processes(serve, faults) -> None:
+    server = serve(faults)
+    expected = MARKED.run(server.url)
+    faults.plant(IN_RESULT, damage="tokens without logprobs")
+    through(server, expected, "new_processes", "canary")
+    assert "without logprobs" in server.status()["failovers"][-1]["recovery"]["explanation"]
 
 
 @slow
@@ -391,24 +378,23 @@ def test_a_remote_replica_resets(models, tmp_path, faults) -> None:
 
 @slow
 @pytest.mark.parametrize("reform", ["off", "on"])
-def test_a_simulated_gpu_resets_unless_its_memory_has_leaked(serve, tmp_path, reform) -> None:
+def test_a_simulated_gpu_resets_unless_the_failure_has_leaked_its_memory(serve, tmp_path, reform) -> None:
     pytest.importorskip("cuda.bindings")
     if reason := compiled.why_not():
         pytest.skip(reason)
     compiled.library()
-    faults = RaisedFaults(tmp_path / "faults")
+    faults = RaisedFaults(tmp_path / "faults", has_probation=False)
     env = {warm.BROKEN: "with_raised_faults_on_simulated_gpu", "KEVLAR_TEST_FULL_GPU": str(tmp_path / "full")}
     server = serve(faults, *ON_GPU, "--reform", reform, **env)
     expected = MARKED.run(server.url)
+    faults.plant(damage="device memory")  # as a buffer that grows with the traffic
+    MARKED.run(server.url)
+    faults.examine_resets()
     faults.plant(IN_SAMPLER)
     through(server, expected, "reset", "off")
-    assert faults.races == ""
-    faults.plant(damage="device memory")
-    MARKED.run(server.url)
-    server.kill(0, "detokenizer")
-    server.wait_ready()
-    assert last_recovery(server) == ("new_processes", "device_memory")
-    assert_same([expected], [MARKED.run(server.url)])
+    assert faults.races == "" and faults.findings == [[]]
+    faults.plant(IN_RESULT, damage="device memory")
+    through(server, expected, "new_processes", "device_memory")
 
 
 # ---- a stuck scheduler

@@ -12,7 +12,7 @@ from sglang_kevlar.upstream.releases import line_of, tested_version
 
 #: With these fields of SGLang's arguments, a rank has state that a reset would neither keep intact nor rebuild.
 _UNKNOWN_STATE = (
-    "enable_lora",
+    "enable_unified_memory",
     "hicache_storage_backend",
     "enable_lmcache",
     "enable_unified_cache_external_linker",

@@ -58,8 +58,10 @@ IS_PREFILL = "for_prompts"
 WEIGHTS_FROM = "weights_from"
 #: where ranks of other hosts can copy the rank's initial weights; in reports a list
 WEIGHTS_AT = "weights_at"
-#: the name of the weights (`core.weights_name`) that the first rank found on its GPU
+#: the name of the weights (`core.weights_name`) that the first rank found on its GPU, or kept through a reset
 WEIGHTS_NAME = "weights_name"
+#: the `weights.kept_changes.KeptChanges` of a group that was reset after updates; otherwise absent
+KEPT_CHANGES = "kept_changes"
 #: the id of the weights that the ranks have loaded; absent if the group runs a version without ids
 WEIGHTS_ID = "weights_id"
 #: the `core.recovery.Recovery` by which the group has returned; absent after a supervisor's first start

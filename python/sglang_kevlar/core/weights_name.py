@@ -21,6 +21,8 @@ CHANGING = WeightsName("")
 AT_START = WeightsName("0")
 #: of a group that has started with the files of an update, and may serve only after an update from disk or a peer copy
 PRELOADED = WeightsName("preloaded")
+#: of a group that was reset after an update that has failed, or whose name it has not heard
+UNNAMED = WeightsName("unnamed")
 
 
 def may_be_same(one_id: str, other_id: str) -> bool:

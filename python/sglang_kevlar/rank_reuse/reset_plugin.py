@@ -25,13 +25,15 @@ from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.feature_switches import DISTRUSTED
 from sglang_kevlar.core.recovery import RESET, Obstacle
 from sglang_kevlar.rank_reuse.canary import Canary
+from sglang_kevlar.rank_reuse.canary_recorder import CanaryRecorder
+from sglang_kevlar.rank_reuse.memory_watch import MemoryWatch
 from sglang_kevlar.rank_reuse.reset_method import STOP_LOOPS, RankReport
 from sglang_kevlar.runtime.bootstrap import Incarnation, describe
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.v1_0.reset import KeptParts, is_in_layers, leaves_unknown_state
+from sglang_kevlar.upstream.v1_0.reset import KeptParts, is_in_layers, is_in_lora, leaves_unknown_state
 from sglang_kevlar.worker.collectives import gather_from_ranks
 from sglang_kevlar.worker.interfaces import Check, CheckSteps, Crash, RankPlugin
-from sglang_kevlar.worker.messages import SwitchFeaturesReq
+from sglang_kevlar.worker.messages import WEIGHT_WRITERS, SwitchFeaturesReq
 from sglang_kevlar.worker.poison_bisect import forget_requests
 from sglang_kevlar.worker.self_check import can_check
 from sglang_kevlar.worker.trace import Frame, Trace
@@ -43,8 +45,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: How much more device memory than at its first start a rank may hold after a reset. Kernels allocate their workspaces
-#: on first use.
+#: how much device memory all resets of a rank may leak; the failed pass may have allocated a kernel's workspace
 MAX_DEVICE_GROWTH_BYTES = 512 << 20
 _MAX_KNOWN_FAULTS = 64
 
@@ -80,9 +81,9 @@ class ResetPlugin(RankPlugin):
         self._kept = KeptParts()
         #: None if the model cannot run one
         self._canary: Canary | None = None
-        #: what the scheduler had allocated when it was first ready
-        self._device_bytes: int | None = None
-        #: set by a message that rules out any reset of this scheduler, such as a weight update
+        self._recorder: CanaryRecorder | None = None
+        self._memory = MemoryWatch(self._allocated_bytes)
+        #: set by a message that rules out any reset of this scheduler, such as one that starts a profile
         self._lasting_doubt: Obstacle | None = None
         self._worn_until = -math.inf
 
@@ -90,7 +91,7 @@ class ResetPlugin(RankPlugin):
 
     def join(self, incarnation: Incarnation, others: Sequence[RankPlugin]) -> None:
         self._incarnation = incarnation
-        self._changes_model = tuple(kind for plugin in others for kind in plugin.changes_model)
+        self._others = others
         self._is_reset = self._scheduler is not None
         self._is_serving = False
         self._is_asked = False
@@ -100,20 +101,28 @@ class ResetPlugin(RankPlugin):
         self._messages = 0
         self._crash: Crash | None = None
         self._report = RankReport()
+        #: whether this step's messages change what a reset keeps, and are not handled yet
+        self._is_changing = False
 
     def around_init(self, server_args: ServerArgs) -> AbstractContextManager[None]:
         if not self._is_reset:
             return self._kept.first_construction()
         forget_requests(self._scheduler)
+        if self._recorder is not None:
+            self._recorder.forget_requests()
         return self._kept.next_construction(self._scheduler)
 
     def start(self, scheduler: Scheduler) -> bool:
         self._scheduler = scheduler
+        self._kept_changes = tuple(kind for plugin in self._others for kind in plugin.reported_after_reset())
         if not self._is_reset and can_check(scheduler):
             incarnation = self._incarnation
             key = loaded_weights_id.value and f"{loaded_weights_id.value} in plan {incarnation.plan.revision}"
             self._canary = Canary(scheduler, incarnation.paths.canary(incarnation.group, self._rank), key)
-            if any(gather_from_ranks(self._canary.reference is None)):
+            writers = (*WEIGHT_WRITERS, *(kind for plugin in self._others for kind in plugin.changes_model))
+            self._recorder = CanaryRecorder(scheduler, self._canary, writers)
+            if not all(gather_from_ranks(bool(self._canary.references))):
+                self._canary.forget()
                 scheduler.check_again(RESET)
         return True
 
@@ -124,13 +133,12 @@ class ResetPlugin(RankPlugin):
         return self._verify_reset if self._is_reset else None
 
     def _verify_reset(self) -> CheckSteps:
-        assert self._canary is not None and self._device_bytes is not None
+        assert self._canary is not None
         gc.unfreeze()  # SGLang freezes an idle heap, and with it the last epoch's objects and their tensors
         gc.collect()
         gc.freeze()
-        growth = self._allocated_bytes() - self._device_bytes
-        if growth > MAX_DEVICE_GROWTH_BYTES:
-            self._fail(Obstacle("device_memory", f"the rank holds {growth >> 20} MiB more than at its first start"))
+        if (leaked := self._memory.count_reset()) > MAX_DEVICE_GROWTH_BYTES:
+            self._fail(Obstacle("device_memory", f"the rank's resets have leaked {leaked >> 20} MiB"))
         if mismatch := (yield from self._canary.compare()):
             self._fail(Obstacle("canary", mismatch))
 
@@ -143,10 +151,9 @@ class ResetPlugin(RankPlugin):
 
     def add_init_info(self, info: dict[str, Any]) -> None:
         self._is_serving = True
+        self._memory.sample(self._scheduler.forward_ct)
         if self._is_reset:
             self._worn_until = clock.monotonic() + self._incarnation.worn_s
-        else:
-            self._device_bytes = self._allocated_bytes()
 
     # --- while it serves
 
@@ -155,8 +162,17 @@ class ResetPlugin(RankPlugin):
         if self._scheduler is not None:
             self._scheduler.is_quiet = False
 
+    @property
+    def _active_recorder(self) -> CanaryRecorder | None:
+        """None during the self-check and the search for a poison request, and if the self-check has not passed."""
+        has_proof = self._canary is not None and self._canary.noise is not None
+        return self._recorder if has_proof and self._is_serving and self._scheduler.trial is None else None
+
     def has_pending_work(self) -> bool:
-        return self._is_asked
+        return self._is_asked or (self._recorder is not None and self._recorder.is_recording)
+
+    def defer_messages(self, messages: list[Any]) -> tuple[list[Any], list[Any]]:
+        return (messages, []) if self._recorder is None else self._recorder.defer_messages(messages)
 
     def own_messages(self) -> list[Any]:
         if not self._is_asked:
@@ -169,13 +185,27 @@ class ResetPlugin(RankPlugin):
 
     def before_messages(self, messages: list[Any]) -> None:
         self._messages += len(messages)
+        if any(isinstance(message, StopLoopsReq) for message in messages):
+            raise LoopStopped  # so the others have no effect
+        if (recorder := self._active_recorder) is not None:
+            recorder.before_messages(messages)
         for message in messages:
-            if leaves_unknown_state(message) or isinstance(message, self._changes_model):
+            if isinstance(message, self._kept_changes):
+                self._is_changing = True
+            elif leaves_unknown_state(message):
                 self._lasting_doubt = Obstacle("changed_state", f"the ranks have handled a {type(message).__name__}")
             elif isinstance(message, SwitchFeaturesReq) and message.switches.get(RESET) == DISTRUSTED:
                 self._lasting_doubt = Obstacle("corruption", DISTRUSTED.reason)
-            elif isinstance(message, StopLoopsReq):
-                raise LoopStopped
+
+    def after_messages(self) -> None:
+        scheduler = self._scheduler
+        if scheduler.trial is not None or not self._is_serving:
+            return
+        self._is_changing = False
+        if scheduler.last_batch is None or scheduler.last_batch.forward_mode.is_extend():
+            self._memory.sample(scheduler.forward_ct)
+        if (recorder := self._active_recorder) is not None:
+            recorder.after_messages(may_begin=contract.holds(RESET) and self._lasting_doubt is None)
 
     # --- it ends
 
@@ -214,8 +244,12 @@ class ResetPlugin(RankPlugin):
     def _doubt_about_process(self) -> Obstacle | None:
         if not contract.holds(RESET):
             return Obstacle("feature", f"the feature {RESET} is off")
-        if self._canary is None or self._canary.reference is None:
+        if self._canary is None or self._canary.noise is None:
             return Obstacle("canary", "the self-check has recorded no canary")
+        if self._is_changing:
+            return Obstacle("changed_state", "an admin call was being handled")
+        if self._lasting_doubt is None and not self._canary.references:
+            return Obstacle("changed_state", "the ranks have not served since their weights or their memory changed")
         return self._lasting_doubt
 
     def _await_idle_device(self, report: RankReport) -> None:
@@ -248,4 +282,6 @@ def _doubt_about(crash: Crash) -> Obstacle | None:
             return Obstacle("device", trace.text[:300])
         if is_in_layers([frame.owner for frame in trace.frames]):
             return Obstacle("in_layers", "the exception was raised inside the model's layers")
+        if is_in_lora([frame.file for frame in trace.frames]):
+            return Obstacle("in_layers", "the exception was raised inside SGLang's LoRA code")
     return Obstacle("feature", "an optional feature has failed") if crash.verdict is Verdict.FEATURE else None

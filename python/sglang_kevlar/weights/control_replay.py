@@ -14,9 +14,11 @@ from typing import Any, Protocol
 from fastapi import HTTPException
 from sglang.srt.managers.io_struct import (
     BeginWeightUpdateReqInput,
+    DestroyWeightsUpdateGroupReqInput,
     FlushCacheReqInput,
     FlushCacheReqOutput,
     InitWeightsUpdateGroupReqInput,
+    LoadLoRAAdapterReqInput,
     LoRAUpdateOutput,
     UpdateWeightFromDiskReqInput,
     UpdateWeightFromDiskReqOutput,
@@ -39,6 +41,7 @@ from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.weights import adapter_replay
 from sglang_kevlar.weights.adapter_replay import ADAPTER_CHANGES, ADAPTER_LOADS
 from sglang_kevlar.weights.control_guards import IDLE_TIMEOUT_S, needs_idle_groups, wait_until_idle
+from sglang_kevlar.weights.kept_changes import KeptChanges
 from sglang_kevlar.weights.peer_copy import WeightTransfers
 from sglang_kevlar.weights.rolling_state import ROLLING
 from sglang_kevlar.weights.update_log import OpenUpdateLost, UpdateLog, changes_weights
@@ -99,6 +102,8 @@ class ReplayingControlRequests(ControlRequests):
         self._update_is_remote = False
         #: the rolling update in progress, or None
         self.rolling: _RollingUpdate | None = None
+        #: see `KeptChangesHooks`
+        self.kept_changes: Mapping[int, KeptChanges] = {}
 
     @property
     def paused(self) -> bool:
@@ -272,20 +277,49 @@ class ReplayingControlRequests(ControlRequests):
         if not channel.remote and self._changes.has_all(channel.group, channel.epoch):
             channel.lifecycle.weights, channel.lifecycle.has_all_updates = self._changes.content, True
             return None  # the group served an earlier frontend, and is up to date
-        if (found := channel.lifecycle.weights) in (CHANGING, AT_START):
-            return await self._bring_up_to_date(channel, [])
-        if found == PRELOADED:
-            return await self._bring_up_to_date(channel, [], found=found)
-        # The epoch is a promoted warm standby, and reuses the weights that an update has left on the GPU.
-        if found != self._changes.content or self.rolling is not None:
-            return "the weights that its warm standby reuses are out of date"
-        self._changes.inherit_weights_id(channel)
-        had = [change for change in self._changes.replay() if changes_weights(change)]
-        if (version := self._changes.weight_version) is not None:
-            reason = await self._replay(channel, UpdateWeightVersionReqInput(new_version=version))
-            if reason is not None:
+        found, kept = channel.lifecycle.weights, self.kept_changes.get(channel.group)
+        had: list[Any] = []
+        if kept is not None:
+            if (reason := await self._review_kept_changes(channel, kept)) is not None:
                 return reason
+            had = self._loads_of(kept)
+        if found in (CHANGING, AT_START):
+            return await self._bring_up_to_date(channel, had)
+        if found == PRELOADED:
+            return await self._bring_up_to_date(channel, had, found=found)
+        # The group was reset, or is a promoted warm standby that reuses the weights that an update has left on the GPU.
+        is_current = found == self._changes.content
+        if self.rolling is not None or not (is_current or kept is not None):
+            return "the weights that it has kept are out of date"
+        if is_current:
+            self._changes.inherit_weights_id(channel)
+            self._changes.check_weight_files()
+            had += filter(changes_weights, self._changes.replay())
+            if (version := self._changes.weight_version) is not None:
+                reason = await self._replay(channel, UpdateWeightVersionReqInput(new_version=version))
+                if reason is not None:
+                    return reason
         return await self._bring_up_to_date(channel, had, found=found)
+
+    def _loads_of(self, kept: KeptChanges) -> list[Any]:
+        """The loads of the adapters that a reset group has. One that the log no longer has is made up, and undone."""
+        logged = {change.lora_id: change for change in self._changes.adapters if isinstance(change, ADAPTER_LOADS)}
+        return [
+            logged.get(lora_id) or LoadLoRAAdapterReqInput(lora_name=name, lora_path="", lora_id=lora_id)
+            for lora_id, name in kept.adapters.items()
+        ]
+
+    async def _review_kept_changes(self, channel: Channel, kept: KeptChanges) -> str | None:
+        """Returns None, or why a reset group cannot be brought up to date. It keeps the process groups that exist."""
+        logged = {change.lora_id for change in self._changes.adapters}
+        has_unwanted_version = kept.has_version and self._changes.weight_version is None
+        if has_unwanted_version or not logged.issuperset(kept.unloaded):
+            return "an update that it had received before its reset was rolled back"
+        for name in kept.process_groups:
+            if not self.update_groups.rejoin((channel.group, channel.epoch), name):
+                # This fails only if an earlier frontend has done it.
+                await self._replay(channel, DestroyWeightsUpdateGroupReqInput(group_name=name))
+        return None
 
     async def take_new_weights(self, channel: Channel) -> str | None:
         """Like `prepare`, for a serving group that now gets the weights of a rolling update.

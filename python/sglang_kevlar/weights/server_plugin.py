@@ -15,11 +15,12 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.control_requests import ControlRequests, FlushStoredKv
-from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.failover import MakeHooks, SglangFailover
 from sglang_kevlar.server.plugin import Frontend, OutputCheck, Rollout, ServerPlugin, Service
 from sglang_kevlar.weights import control_calls, control_guards, trainer_routes
 from sglang_kevlar.weights.admin import WeightsAdmin
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests
+from sglang_kevlar.weights.kept_changes import KeptChangesHooks
 from sglang_kevlar.weights.published import PublishedWeights
 from sglang_kevlar.weights.update_lock import UpdateLock
 from sglang_kevlar.weights.update_log import UpdateLog
@@ -37,6 +38,9 @@ class WeightsPlugin(ServerPlugin):
         #: None without --published-weights, and in all frontends but the first
         self._published: PublishedWeights | None = None
 
+    def request_hooks(self) -> Sequence[MakeHooks]:
+        return [lambda _: KeptChangesHooks()]
+
     def make_control_requests(
         self, failover: SglangFailover, metrics: NoMetrics, flush_stored_kv: FlushStoredKv
     ) -> ControlRequests:
@@ -53,6 +57,7 @@ class WeightsPlugin(ServerPlugin):
             plan.attn_dp_size,
             plan.pp_size,
         )
+        self._control.kept_changes = failover.hook(KeptChangesHooks).by_group
         failover.journal.weights = self._changes.content
         return self._control
 

@@ -62,6 +62,18 @@ class UpdateGroups:
         """Drop a process group, because stand-in processes (`weights.trainer_groups`) now join it for the ranks."""
         self._members.pop(name, None)
 
+    def rejoin(self, member: GroupEpoch, name: str) -> bool:
+        """A worker group was reset, and its ranks are still in a process group of this name.
+
+        Returns False if that process group has been destroyed or replaced meanwhile.
+        """
+        members = self._members.get(name, frozenset())
+        others = {other for other in members if other[0] != member[0]}
+        if others == members:
+            return False
+        self._members[name] = frozenset({*others, member})
+        return True
+
     def needed(self, request: InitWeightsUpdateGroupReqInput) -> int:
         """How many worker groups the trainer waits for. The trainer may also have other servers, with higher ranks."""
         return min(len(self._ids()), (request.world_size - request.rank_offset) // self._tp_size)

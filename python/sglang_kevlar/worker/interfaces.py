@@ -72,7 +72,7 @@ class SchedulerHooks:
     def add_init_info(self, info: dict[str, Any]) -> None:
         """Add to what the rank reports when it is ready (keys in `core.group_messages`)."""
 
-    # --- intake: in an iteration of the scheduler's loop that has a message, follows an idle one, or has pending work
+    # --- intake: in a loop iteration that has a message or pending work, or that follows a prefill or an idle one
 
     def before_messages(self, messages: list[Any]) -> None:
         """The scheduler is about to dispatch this step's messages. The list may be empty."""
@@ -190,6 +190,10 @@ class RankPlugin(SchedulerHooks):
     def on_promoted(self) -> None:
         """Warm standby only, before `start`: the previous epoch has ended, and its memory belongs to this rank."""
 
+    def reported_after_reset(self) -> tuple[type, ...]:
+        """The message types whose effect a reset may keep, because the plugin tells the frontend of it."""
+        return ()
+
     def readiness_check(self) -> Check | None:
         """Runs before the self-check. Unlike a feature's check, it ends the epoch if it fails."""
         return None
@@ -208,6 +212,10 @@ class RankPlugin(SchedulerHooks):
     def own_messages(self) -> list[Any]:
         """First rank only, in an intake: messages that all ranks get in this step. See also `has_pending_work`."""
         return []
+
+    def defer_messages(self, messages: list[Any]) -> tuple[list[Any], list[Any]]:
+        """First rank only, in an intake: the messages for this step, and those to be offered again in the next."""
+        return messages, []
 
     def on_weights_update_failed(self) -> None:
         """A weight update has failed or was refused, so this rank's weights may differ from those of other groups."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import Any
 
@@ -12,6 +12,7 @@ from sglang.srt.managers.io_struct import BaseReq, TokenizedEmbeddingReqInput, T
 
 from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.queue_report import RankReport
+from sglang_kevlar.core.recovery import RESET
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 
 #: A scheduler queues these requests and runs them in forward passes; it handles all other messages at once. A frontend
@@ -37,6 +38,8 @@ PROBE_SUFFIX = ".audit;"
 HEALTH_PROBE_PREFIX = "kevlar-probe-"
 #: The id of a scheduler's own probe (`worker.stuck_watch`). The suffix exempts it from --max-queued-requests.
 ADMISSION_PROBE_RID = f"{HEALTH_PROBE_PREFIX}admission{MIGRATED_SUFFIX}"
+#: the start of the ids of the canary's requests, when they run among those of clients (`rank_reuse.canary_recorder`)
+CANARY_RID_PREFIX = f"{HEALTH_PROBE_PREFIX}canary-"
 
 #: ``err_type`` with which a group rejects a request whose LoRA adapter it could not restore
 MISSING_ADAPTER = "MissingAdapter"
@@ -111,6 +114,14 @@ def is_audit_probe(request: Any) -> bool:
 def audit_feature(decode_steps: int) -> str:
     """The optional feature that an audit's probe belongs to."""
     return "known-answer-audit" if decode_steps else "kv-audit"
+
+
+def feature_of_suspects(suspects: Sequence[Any]) -> str | None:
+    """The optional feature that takes the blame for a crash with these requests, if any."""
+    if (probe := next(filter(is_audit_probe, suspects), None)) is not None:
+        return audit_feature(probe.sampling_params.max_new_tokens)
+    is_canary_alone = bool(suspects) and all(each.rid.startswith(CANARY_RID_PREFIX) for each in suspects)
+    return RESET if is_canary_alone else None
 
 
 def is_probe(request: Any) -> bool:

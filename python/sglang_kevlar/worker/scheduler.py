@@ -76,7 +76,7 @@ from sglang_kevlar.worker.messages import (
     ResumedGenerateReqInput,
     StartedReqOutput,
     SwitchFeaturesReq,
-    audit_feature,
+    feature_of_suspects,
     intake_s,
     is_audit_probe,
     is_probe,
@@ -134,13 +134,13 @@ class KevlarScheduler(_Base):
     missing_adapters: Mapping[str, str] = {}
 
     #: whether the constructor has run before on this object (`construct_again`)
-    _is_reused = False
+    is_reused = False
     #: None if no supervisor restarts this rank, so that all features stay as they are
     _switches: RankSwitches | None = None
     #: not None from the construction until the group is ready
     _self_check: SelfCheck | None = None
     _report_ready: Callable[[dict[str, Any]], None]
-    #: what connectors had deferred when they were switched off
+    #: what plugins defer to the next step, and what connectors had deferred when they were switched off
     _deferred: Sequence[Any] = ()
 
     #: the features whose `start` has returned True; `_features` is always the first list followed by the second
@@ -214,7 +214,8 @@ class KevlarScheduler(_Base):
             for feature in (*connectors, *plugins):
                 stack.enter_context(feature.around_init(server_args))
             super().__init__(server_args, port_args)
-            loaded_weights_id.agree()
+            if not self.is_reused:
+                loaded_weights_id.agree()
             if switches is not None:
                 switches.load()
             self.set_features([each for each in connectors if not each.exposes_kv and each.start(self)])
@@ -233,7 +234,7 @@ class KevlarScheduler(_Base):
         """Begin another epoch with this object. A plugin's `around_init` has to make SGLang keep the model."""
         for name in vars(self).keys() & vars(KevlarScheduler).keys():
             delattr(self, name)  # the class has its default
-        self._is_reused = True
+        self.is_reused = True
         KevlarScheduler.__init__(self, *args, **options)
         return self
 
@@ -291,7 +292,7 @@ class KevlarScheduler(_Base):
         self._reports_device_waits = self.device == "cuda" and self.server_args.nnodes == 1
         self._later_stage = parallel.pp_rank > 0
         self._dp_size = parallel.attn_dp_size
-        if contract.holds("sampling-guard") and not self._is_reused:  # the model worker is wrapped already
+        if contract.holds("sampling-guard") and not self.is_reused:  # the model worker is wrapped already
             mark_results(self.model_worker, scheduler_api.when_sampled)
         flags = {name: getattr(get_schedule(), name) for name in QUEUE_FLAG_NAMES}
         self._queue_rules = QueueRules.from_flags(flags, self._dp_size)
@@ -494,7 +495,7 @@ class KevlarScheduler(_Base):
         return crash
 
     def _find_poison(self, error: Exception, loop: Callable[[], None]) -> tuple[Crash, str | None]:
-        """Report the request that has caused ``error``. Also returns a feature if that may be an audit's probe.
+        """Report the request that has caused ``error``. Also returns a feature if that may be its probe.
 
         Unless the search identifies a client's request, a probe in the batch takes the blame: if that is wrong, an
         audit is off for a while, whereas a client's request would be refused.
@@ -508,9 +509,7 @@ class KevlarScheduler(_Base):
         except Exception as failure:
             logger.exception("Could not determine whether a request crashed the scheduler.")
             bisect.traces.append(Trace.of(failure))
-        probe = next(filter(is_audit_probe, suspects), None)
-        feature = None if probe is None else audit_feature(probe.sampling_params.max_new_tokens)
-        return Crash([Trace.of(error), *bisect.traces], bisect.verdict), feature
+        return Crash([Trace.of(error), *bisect.traces], bisect.verdict), feature_of_suspects(suspects)
 
     def _blame(self, feature: str | None, error: Exception, is_serving: bool) -> None:
         has_other_cause = kind_of_error(describe(error)) in (ErrorKind.PEER_LOSS, ErrorKind.DEVICE)
@@ -582,6 +581,9 @@ class KevlarScheduler(_Base):
         self.is_quiet = False  # a connector may keep a message for a later step
         if self._deferred:
             messages, self._deferred = [*self._deferred, *messages], ()
+        for plugin in self._plugins:
+            messages, deferred = plugin.defer_messages(messages)
+            self._deferred = [*deferred, *self._deferred]
         for connector in self._connectors:
             messages = connector.rewrite_messages(messages)
         return messages
@@ -875,6 +877,7 @@ class KevlarScheduler(_Base):
 
     def _begin_prefill(self, batch: ScheduleBatch) -> Prefill:
         self._report_started(batch)
+        self.is_quiet = False  # the pass may make buffers grow, which a feature watches
         if self.waiting_queue and resume.was_accepted(self.waiting_queue[0]):
             self._retry_admission()  # once this batch runs, SGLang reserves less for it
         if self._probe_metrics is not None:

@@ -50,8 +50,8 @@ class LoadedWeightsId:
         self.around_update: Callable[[Any, UpdateHandler, UpdateHandler], Any] = _load_update
         #: those of an update, while SGLang's loader reads them in place of `files`
         self._update_files: WeightFiles | None = None
-        #: the id of the launch's weights, if the model was built with an update's instead
-        self._skipped_id = ""
+        #: the id of the launch's weights, if the model has an update's instead
+        self._launch_id = ""
         #: whether SGLang's loader maps weights that another process has loaded, checked and identified
         self._is_mapping = False
 
@@ -71,7 +71,7 @@ class LoadedWeightsId:
                 return load(**options)
             if options["is_draft_worker"]:  # it changes no output, so it has no id
                 draft = WeightFiles(options["model_config"].model_path)
-                is_of_update = self._skipped_id and draft.model_path == files.model_path
+                is_of_update = self._launch_id and draft.model_path == files.model_path
                 with nullcontext() if is_of_update else checked_model_files(draft, is_draft=True):
                     return load(**options)
             if self._update_files is not None:
@@ -122,12 +122,12 @@ class LoadedWeightsId:
 
     def begin_load(self) -> None:
         """Call this before a feature may take the model from elsewhere than the launch's files."""
-        self._skipped_id = ""
+        self._launch_id = ""
 
     @contextmanager
     def loading_update(self, files: WeightFiles) -> Iterator[None]:
         """Within the block, SGLang's loader reads these files in place of the launch's."""
-        self._update_files, self._skipped_id = files, self.of_launch()
+        self._update_files, self._launch_id = files, self.of_launch()
         try:
             yield
         finally:
@@ -136,7 +136,7 @@ class LoadedWeightsId:
     @property
     def for_kv(self) -> str:
         """The id under which a starting rank inherits KV. It is the launch's, and the frontend's name adds updates."""
-        return self._skipped_id or self.value
+        return self._launch_id or self.value
 
     def of_files(self) -> str:
         """The id that a load from the command line's files would give now."""
@@ -155,7 +155,7 @@ class LoadedWeightsId:
         if not all(may_be_same(each, max(ids, key=len)) for each in ids):
             raise WeightsChangedError(f"the ranks have loaded different versions of {self.files.model_path}: {ids}")
         self.value = min(ids, key=len)
-        if self._is_first_on_host and self.value and not self._skipped_id:
+        if self._is_first_on_host and self.value and not self._launch_id:
             self._record_launch(self.files)
 
     def _of_pruned_commit(self, files: WeightFiles) -> str:
@@ -192,6 +192,7 @@ class LoadedWeightsId:
             if not reply.success and not files.are_complete():
                 reply.message += f" The files of {files.describe()} are missing on this host."
         if reply.success and files.stamps() == stamps:
+            self._launch_id = self.for_kv
             self.value = weights_id
             reply.rid = weights_id
             model_files.accept_weights(weights_id)

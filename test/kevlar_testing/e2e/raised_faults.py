@@ -24,6 +24,9 @@ NEW_TOKENS = 57
 #: functions that every decode step calls, on all ranks
 IN_RESULT = "SchedulerBatchResultProcessor.process_batch_result_decode"
 IN_SAMPLER, IN_LOGITS, IN_LAYER = "Sampler.forward", "LogitsProcessor.forward", "LlamaMLP.forward"
+IN_LORA = "LoRAManager.prepare_lora_batch"
+#: An error with this text has the type of those of ``chaos exception``, which do not lead to safe mode.
+INJECTED = "injected"
 #: a prompt with more tokens fails in a process with the damage "worn"
 WORN_PROMPT_TOKENS = 300
 #: of the damages "slow storage" and "slow grammar"
@@ -72,13 +75,27 @@ class RaisedFaults:
         """How often a rank has loaded a model."""
         return len((self._folder / "loads").read_text())
 
+    @property
+    def file_reads(self) -> int:
+        """How often a rank has begun to read a checkpoint or an adapter, at a start or for an update."""
+        return len((self._folder / "reads").read_text())
+
+    def examine_resets(self) -> None:
+        """From now on, each reset writes `findings`."""
+        (self._folder / "findings").touch()
+
+    @property
+    def findings(self) -> list[list[str]]:
+        """For each reset of each rank: the replaced parts that are still in use, and the streams that are new."""
+        return [json.loads(line) for line in (self._folder / "findings").read_text().splitlines()]
+
 
 class _Rank:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._called: set[str] = set()
         self.damage = ""
-        self._leaked: Any = None
+        self._leaked: list[Any] = []
         self._has_served = False
 
     def arm(self, scheduler: Any) -> None:
@@ -142,7 +159,15 @@ class _Rank:
             weights = scheduler.tp_worker.model_runner.model.named_parameters()
             next(tensor for name, tensor in weights if "down_proj" in name).data.zero_()
         elif damage == "device memory":
-            self._leaked = torch.empty(600 << 20, dtype=torch.uint8, device=scheduler.device)
+            self._leaked.append(torch.empty(600 << 20, dtype=torch.uint8, device=scheduler.device))
+        elif damage == "rounding":
+            _round_differently(scheduler.tp_worker.model_runner.model)
+        elif damage == "adapters":
+            for buffers in scheduler.tp_worker.model_runner.lora_manager.memory_pool.B_buffer.values():
+                for buffer in buffers:
+                    buffer.data.zero_()
+        elif damage == "tokens without logprobs":
+            _shift_tokens_without_logprobs(scheduler.tp_worker.model_runner)
         elif damage == "busy device":
             scheduler.device_module.synchronize = lambda *_: time.sleep(3600)
         elif damage == "sticky error":
@@ -161,6 +186,61 @@ class _Rank:
             scheduler.get_num_allocatable_reqs = lambda *_, **__: 0 if self.damage == "rows" else 8
 
 
+def _round_differently(model: Any) -> None:
+    """As another kernel would: one of the last bits of a few weights changes."""
+    import torch
+
+    weight = model.model.norm.weight.data
+    weight[::3] *= 1 + 2 * torch.finfo(weight.dtype).eps
+
+
+def _shift_tokens_without_logprobs(runner: Any) -> None:
+    """Stands for a broken graph that only batches without logprobs use."""
+    sample = runner.sample
+
+    def sample_wrongly(logits: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        if not batch.return_logprob:
+            logits.next_token_logits = logits.next_token_logits.roll(1, dims=-1)
+        return sample(logits, batch, *args, **kwargs)
+
+    runner.sample = sample_wrongly
+
+
+def _streams_of(scheduler: Any) -> dict[str, Any]:
+    streams = {name: getattr(scheduler, name) for name in ("forward_stream", "schedule_stream", "copy_stream")}
+    return streams | {"fwd_prepare_d2h_stream": scheduler.future_map.fwd_prepare_d2h_stream}
+
+
+def _count_calls(owner: type, name: str, file: Path) -> None:
+    function = getattr(owner, name)
+
+    def counted(*args: Any, **kwargs: Any) -> Any:
+        with file.open("a") as calls:
+            calls.write(".")
+        return function(*args, **kwargs)
+
+    setattr(owner, name, counted)
+
+
+def _examine_resets(findings: Path) -> None:
+    from kevlar_testing.e2e.stale_parts import parts_of, stale_parts
+    from sglang_kevlar.worker.scheduler import KevlarScheduler
+
+    construct = KevlarScheduler.construct_again
+
+    def construct_and_examine(scheduler: Any, *args: Any, **kwargs: Any) -> Any:
+        if not findings.exists():
+            return construct(scheduler, *args, **kwargs)
+        parts, streams = parts_of(scheduler), _streams_of(scheduler)
+        construct(scheduler, *args, **kwargs)
+        new_streams = [name for name, stream in _streams_of(scheduler).items() if stream is not streams[name]]
+        with findings.open("a") as file:
+            print(json.dumps([*stale_parts(scheduler, parts), *new_streams]), file=file)
+        return scheduler
+
+    KevlarScheduler.construct_again = construct_and_examine
+
+
 def _delayed_once(function: Callable[..., Any]) -> Callable[..., Any]:
     delays = [DELAY_S]
 
@@ -174,6 +254,10 @@ def _delayed_once(function: Callable[..., Any]) -> Callable[..., Any]:
 def _error(text: str) -> Exception:
     import torch
 
+    from sglang_kevlar.core.causes import InjectedError
+
+    if text == INJECTED:
+        return InjectedError(text)
     return torch.OutOfMemoryError(text) if text == OUT_OF_MEMORY else RuntimeError(text)
 
 
@@ -182,17 +266,24 @@ def _raise_illegal_access(*_: Any) -> None:
 
 
 def install() -> None:
+    from sglang.srt.lora.lora_manager import LoRAManager
     from sglang.srt.managers.scheduler import Scheduler
     from sglang.srt.model_executor.model_runner import ModelRunner
+    from sglang.srt.model_loader.loader import DefaultModelLoader
 
     from sglang_kevlar.core import recovery
+    from sglang_kevlar.worker.messages import CANARY_RID_PREFIX
     from sglang_kevlar.worker.scheduler import KevlarScheduler
 
     folder = Path(os.environ[VARIABLE])
     if (folder / "no probation").exists():
         recovery.PROBATION_S = 0.0
     rank = _Rank(folder)
-    ingest, run_batch, load_model = KevlarScheduler.ingest_requests, Scheduler.run_batch, ModelRunner.load_model
+    _count_calls(ModelRunner, "load_model", folder / "loads")
+    _count_calls(DefaultModelLoader, "_get_weights_iterator", folder / "reads")
+    _count_calls(LoRAManager, "load_lora_weights", folder / "reads")
+    _examine_resets(folder / "findings")
+    ingest, run_batch = KevlarScheduler.ingest_requests, Scheduler.run_batch
     examine, flush = KevlarScheduler._examine, Scheduler.flush_cache
 
     def ingest_and_arm(scheduler: Any, *args: Any, **kwargs: Any) -> Any:
@@ -204,12 +295,9 @@ def install() -> None:
     def run_unless_worn(scheduler: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
         if rank.damage == "worn" and any(len(req.origin_input_ids) > WORN_PROMPT_TOKENS for req in batch.reqs):
             raise _error(OUT_OF_MEMORY)
+        if rank.damage == "slow canary" and all(req.rid.startswith(CANARY_RID_PREFIX) for req in batch.reqs):
+            time.sleep(0.5)
         return run_batch(scheduler, batch, *args, **kwargs)
-
-    def load_and_count(runner: Any, *args: Any, **kwargs: Any) -> Any:
-        with (folder / "loads").open("a") as file:
-            file.write(".")
-        return load_model(runner, *args, **kwargs)
 
     def disarm_and_examine(scheduler: Any, *args: Any) -> Any:
         sys.settrace(None)
@@ -223,4 +311,4 @@ def install() -> None:
         return flush(scheduler, empty_cache, pp_all_idle=pp_all_idle)
 
     KevlarScheduler.ingest_requests, KevlarScheduler._examine = ingest_and_arm, disarm_and_examine
-    Scheduler.run_batch, Scheduler.flush_cache, ModelRunner.load_model = run_unless_worn, flush_and_heal, load_and_count
+    Scheduler.run_batch, Scheduler.flush_cache = run_unless_worn, flush_and_heal

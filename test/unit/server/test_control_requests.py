@@ -47,11 +47,12 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
 
 from kevlar_testing.event_loops import run_virtual  # noqa: E402
 from sglang_kevlar.core.group_source import Place  # noqa: E402
-from sglang_kevlar.core.weights_name import PRELOADED  # noqa: E402
+from sglang_kevlar.core.weights_name import PRELOADED, UNNAMED  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
 from sglang_kevlar.weights import control_guards  # noqa: E402
 from sglang_kevlar.weights.adapter_replay import FROM_TENSORS, MISSING  # noqa: E402
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests  # noqa: E402
+from sglang_kevlar.weights.kept_changes import KeptChanges  # noqa: E402
 from sglang_kevlar.weights.messages import ServeWeightsReq, ServeWeightsReqOutput  # noqa: E402
 from sglang_kevlar.weights.update_log import UpdateLog  # noqa: E402
 from sglang_kevlar.worker.messages import RefusedReqOutput  # noqa: E402
@@ -898,3 +899,51 @@ async def test_a_starting_group_catches_up_with_a_trainer_that_replaces_hundreds
         await steps()
     replayed = [(type(message), message.lora_name) for group, message in w.sent if group == 1]
     assert await starting is None and len(replayed) == 201 and replayed[1] == (UnloadLoRAAdapterReqInput, "0")
+
+
+async def after_reset(w: World, weights: str = "", **kept: Any) -> asyncio.Task[Any]:
+    """Group 1 returns from a reset with these weights and `KeptChanges`."""
+    w.sent.clear()
+    w.control.kept_changes = {1: KeptChanges(**kept)}
+    w.channel(1, epoch=2, up_to_date=False).lifecycle.weights = weights
+    return await begin(w.control.prepare(w.channels[1]))
+
+
+async def test_a_reset_group_gets_only_the_adapter_changes_that_it_has_missed() -> None:
+    w = World()
+    w.channel(0)
+    for name in ("kept", "new"):
+        await applied(w, LoadLoRAAdapterReqInput(lora_name=name, lora_path="/p", lora_id=f"id of {name}"))
+    starting = await after_reset(w, adapters={"id of kept": "kept", "id of old": "old"})
+    for _ in range(2):
+        w.answer(1, LoRAUpdateOutput(rid="digest", success=True))
+        await steps()
+    assert await starting is None
+    expected = [(UnloadLoRAAdapterReqInput, "id of old"), (LoadLoRAAdapterReqInput, "id of new")]
+    assert [(type(message), message.lora_id) for _, message in w.sent] == expected
+
+
+@pytest.mark.parametrize("weights", ["of an earlier update", UNNAMED])
+async def test_a_reset_group_with_other_weights_loads_the_current_ones_or_is_restarted(weights: str) -> None:
+    w = World()
+    assert await (await after_reset(w, weights)) is not None, "no update would overwrite them"
+    w.changes.record(update := disk())
+    starting = await after_reset(w, weights)
+    w.answer(1, done())
+    assert await starting is None and w.sent == [(1, update)]
+
+
+@pytest.mark.parametrize("kept", [{"has_version": True}, {"unloaded": ["id"]}])
+async def test_a_reset_group_is_restarted_if_it_has_kept_a_change_that_was_rolled_back(kept: dict[str, Any]) -> None:
+    assert "rolled back" in await (await after_reset(World(), **kept))
+
+
+async def test_a_reset_group_leaves_a_process_group_that_was_made_anew_without_it() -> None:
+    w = World()
+    join = InitWeightsUpdateGroupReqInput(master_address="", master_port=1, rank_offset=1, world_size=5, group_name="a")
+    w.control.update_groups.messages(join, [(0, 1), (1, 1)])
+    assert await (await after_reset(w, process_groups=["a"])) is None and not w.sent
+    w.control.update_groups.messages(join, [(0, 1)])
+    starting = await after_reset(w, process_groups=["a"])
+    assert w.sent == [(1, DestroyWeightsUpdateGroupReqInput(group_name="a"))]
+    starting.cancel()

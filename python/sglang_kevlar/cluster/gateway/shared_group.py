@@ -37,7 +37,7 @@ from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import Symptom
-from sglang_kevlar.core.group_messages import WEIGHTS_NAME
+from sglang_kevlar.core.group_messages import KEPT_CHANGES, WEIGHTS_NAME
 from sglang_kevlar.core.weights_name import PRELOADED
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
 from sglang_kevlar.observability.rare_log import RareLog
@@ -172,7 +172,7 @@ class SharedGroup:
     def _state_all(self, now: float) -> None:
         state = self.group.state()
         if state.epoch != self._epoch:
-            # A new epoch has no requests, and no frontend has changed it.
+            # A new epoch has no requests, and says itself which changes it has.
             self._epoch, self._changed_by = state.epoch, None
         if state.phase != "ready":
             self._owners.clear()
@@ -184,8 +184,8 @@ class SharedGroup:
     def _state(self, number: int, state: GroupState, now: float) -> None:
         state = msgspec.structs.replace(state, primary=number == self._primary(number))
         is_changed_by_other = self._changed_by not in (None, self._joined.get(number))
-        # The primary either replays the update with which the group has started, or restarts the group.
-        awaits_primary = self._changed_by is None and not state.primary and _is_preloaded(state)
+        # The primary either confirms the updates with which the group has started, or restarts the group.
+        awaits_primary = self._changed_by is None and not state.primary and _starts_with_changes(state)
         if (is_changed_by_other or awaits_primary) and state.phase == "ready":
             why = "its weights or adapters were changed at run time, by a server that is not this one"
             state = msgspec.structs.replace(state, phase="down", kind="unfit", cause=why, init_info=None)
@@ -356,8 +356,9 @@ class SharedGroup:
             self._diallers[number].reject(f"an output is too large to be sent: {too_large}")
 
 
-def _is_preloaded(state: GroupState) -> bool:
-    return state.init_info is not None and state.init_info.get(WEIGHTS_NAME) == PRELOADED
+def _starts_with_changes(state: GroupState) -> bool:
+    info = state.init_info or {}
+    return info.get(WEIGHTS_NAME) == PRELOADED or KEPT_CHANGES in info
 
 
 def _without_load(state: GroupState) -> GroupState:

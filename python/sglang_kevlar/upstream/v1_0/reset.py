@@ -5,20 +5,22 @@ Only the steps that are listed here are skipped. So whatever state a later relea
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import Any
 
 import torch
 from sglang.srt.distributed import bootstrap
 from sglang.srt.layers.logits_processor import LogitsProcessor
 from sglang.srt.layers.sampler import Sampler
+from sglang.srt.lora import lora_manager
 from sglang.srt.managers import io_struct
 from sglang.srt.mem_cache import kv_cache_builder
 from sglang.srt.runtime_context import get_device
 from sglang.srt.utils.common import DynamicGradMode, set_random_seed
 
-#: They load something, start a thread, bind a port or register metrics, and hold no state of any request.
+#: They load something, start a thread, draw a stream, bind a port or register metrics, and hold no request's state.
 KEPT_STEPS = (
     "init_soft_watchdog",
     "init_model_config",
@@ -33,6 +35,7 @@ KEPT_STEPS = (
     "init_kv_events_publisher",
     "init_load_publisher",
     "init_watch_dog_memory_saver_input_blocker",
+    "init_lora_overlap_loader",
     "init_gc_controller",
     "init_rank_consensus_checker",
     "maybe_init_hbm_lender",
@@ -49,6 +52,7 @@ _LEAVE_NO_STATE = (
     io_struct.ContinueGenerationReqInput,
     io_struct.GetInternalStateReq,
     io_struct.GetWeightsByNameReqInput,
+    io_struct.ListExternalCorporaReqInput,
     io_struct.FreezeGCReq,
     io_struct.ConfigureLoggingReq,
 )
@@ -56,6 +60,34 @@ _LEAVE_NO_STATE = (
 
 def leaves_unknown_state(message: Any) -> bool:
     return not isinstance(message, _LEAVE_NO_STATE) and type(message).__module__ == io_struct.__name__
+
+
+def may_need_idle_scheduler(message: Any) -> bool:
+    """Whether a request in the scheduler could make SGLang refuse this message, or suffer from it."""
+    is_flush_or_pause = isinstance(message, io_struct.FlushCacheReqInput | io_struct.PauseGenerationReqInput)
+    return is_flush_or_pause or leaves_unknown_state(message)
+
+
+def may_generate(scheduler: Any) -> bool:
+    """Whether generation is not paused, no weight update is open, and no memory is released."""
+    updater = scheduler.weight_updater
+    return bool(scheduler.pause_state.may_launch()) and updater._session is None and not updater.offload_tags
+
+
+def live_requests(scheduler: Any) -> list[Any]:
+    return [req for reqs in scheduler.request_lists().values() for req in reqs]
+
+
+def holds_any(scheduler: Any, reqs: Collection[Any]) -> bool:
+    """Whether one of these requests keeps the scheduler from being idle. It does for some steps after its end."""
+    batches = [batch.reqs for batch in (scheduler.running_batch, scheduler.last_batch) if batch is not None]
+    holders = [*scheduler.request_lists().values(), *batches]
+    return any(req.inflight_steps or any(req in holder for holder in holders) for req in reqs)
+
+
+def is_in_lora(files: list[str]) -> bool:
+    """``files``: those of a traceback. The LoRA manager and its pool are kept, and may be half changed."""
+    return any(Path(lora_manager.__file__).parent in Path(file).parents for file in files)
 
 
 def is_in_layers(owners: list[type]) -> bool:
@@ -86,6 +118,7 @@ class KeptParts:
     def next_construction(self, scheduler: Any) -> Iterator[None]:
         """The scheduler must have forgotten its requests."""
         _clear_pools(scheduler)
+        streams = _OverlapStreams(scheduler)
         with ExitStack() as stack:
             for step in KEPT_STEPS:
                 stack.enter_context(_replaced(scheduler, step, _skip))
@@ -93,9 +126,37 @@ class KeptParts:
                 stack.enter_context(_replaced(bootstrap, step, _skip))
             stack.enter_context(_replaced(kv_cache_builder, "build_kv_cache", lambda **_: self._cache))
             yield
-        scheduler.kv_events_publisher.send_metrics_from_scheduler = scheduler.ipc_channels.send_metrics_from_scheduler
+        streams.give_back(scheduler)
+        _rebind_kept_parts(scheduler)
         set_random_seed(get_device().random_seed)  # the ranks sample alike only while their generators are in step
         scheduler.device_module.synchronize()  # the loop's streams do not wait for this one
+
+
+class _OverlapStreams:
+    """The streams that ``init_overlap`` has drawn. PyTorch hands out those of a small pool in turn, so a later draw may
+    give the forward stream, or one that a CUDA graph or a communicator uses.
+    """
+
+    def __init__(self, scheduler: Any) -> None:
+        self._copy = scheduler.copy_stream, scheduler.copy_stream_ctx
+        self._lengths = scheduler.future_map.fwd_prepare_d2h_stream
+        #: under confidential computing, a thread with a stream of its own; else None
+        self._worker = scheduler.async_d2h_worker
+
+    def give_back(self, scheduler: Any) -> None:
+        scheduler.copy_stream, scheduler.copy_stream_ctx = self._copy
+        scheduler.future_map.fwd_prepare_d2h_stream = self._lengths
+        if self._worker is not None:
+            scheduler.async_d2h_worker.shutdown()
+            scheduler.async_d2h_worker = self._worker
+
+
+def _rebind_kept_parts(scheduler: Any) -> None:
+    """Let the parts that were kept use those that were replaced. `test/e2e/test_reset.py` looks for any other."""
+    channels = scheduler.ipc_channels
+    scheduler.kv_events_publisher.send_metrics_from_scheduler = channels.send_metrics_from_scheduler
+    if scheduler.external_corpus_manager is not None:
+        scheduler.external_corpus_manager._send_response = channels.send_to_tokenizer.send_output
 
 
 def _clear_pools(scheduler: Any) -> None:

@@ -151,6 +151,22 @@ def forget_all_requests(running: Any) -> None:
         queue._leave(list(queue))
     while len(running.inflight_steps):
         running.inflight_steps.popleft()
+    if running.enable_unified_memory:
+        _retire_forward_passes(running.token_to_kv_pool_allocator)
+
+
+def _retire_forward_passes(allocator: Any) -> None:
+    """A unified pool expects the result of each pass that was launched, in their order.
+
+    The caller has to wait for the device before the pool hands out a page again.
+    """
+    from sglang.srt.mem_cache.kv.alloc.forward_steps import ForwardLaunch, forward_steps_of
+
+    if (steps := forward_steps_of(allocator)) is None:
+        return
+    for number in [*steps._events]:
+        steps.forward_processed(ForwardLaunch(number))
+    steps.forward_processed(steps.forward_launched())  # in place of a launch that the exception has interrupted
 
 
 def when_sampled(result: Any, action: Callable[[Any], None]) -> None:

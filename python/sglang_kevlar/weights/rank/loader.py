@@ -39,6 +39,7 @@ from sglang_kevlar.kv.transport import TransportError
 from sglang_kevlar.upstream import contract, hub
 from sglang_kevlar.weights.layout import size
 from sglang_kevlar.weights.rank import cache_daemon
+from sglang_kevlar.weights.rank.changes import RankChanges
 from sglang_kevlar.weights.rank.memory import LoadedWeights, NotCopyableError, WeightMemory
 from sglang_kevlar.weights.rank.persistent_gpu import PersistentGpuWeights
 from sglang_kevlar.weights.rank.persistent_host import SharedWeights, numa_nodes
@@ -105,6 +106,7 @@ class StartWeights:
             place = paths.shared_weights(group, rank)
             self._shared = PersistentGpuWeights(place, paths.kept_descriptors, f"weights of {pool_name(group, rank)}")
         self.preload = UpdatePreload(paths, group, rank, is_first_on_host=rank == plan.ranks.start)
+        self.changes = RankChanges()
         self._load = model_runner.load_model_with_memory_saver
         self._loaded: LoadedWeights | None = None
         self._origin = MEMORY
@@ -147,7 +149,8 @@ class StartWeights:
         plan, sources = self._plan, list[WeightSource]()
         weights_id = loaded_weights_id.value
         self.endpoint = ""
-        if self._loaded is None or (self.gpu_weights is not None and self.gpu_weights.name not in (AT_START, CHANGING)):
+        has_kept_update = self.gpu_weights is not None and self.gpu_weights.name not in (AT_START, CHANGING)
+        if self._loaded is None or has_kept_update or self.changes.has_written_weights:
             return []
         try:
             self._loaded.memory()
