@@ -41,6 +41,8 @@ def made_of(message: Any, output: int = 0) -> Req:
 class Scheduler:
     """Computes a token for each request in each step, and raises if ``fault`` is true for a running request."""
 
+    enable_unified_memory = False
+
     def __init__(self, fault: Callable[[Req], bool]) -> None:
         self.fault = fault
         self.sent: list[Any] = []
