@@ -195,6 +195,7 @@ class Bench:
 def serving(system: str, args: argparse.Namespace, folder: Path, hangs: Path) -> Iterator[list[Server]]:
     """Yields what clients talk to, in turn."""
     env = {pacing.VARIABLE: args.pace, NO_SLOW_DETECTION_ENVIRONMENT: "0", planted_hangs.VARIABLE: str(hangs)}
+    env[pacing.REPORT_VARIABLE] = str(folder / "passes")
     with contextlib.ExitStack() as stack:
         ours = env | {warm.BROKEN: "with_planted_hangs"}
         if system == "server":
@@ -224,7 +225,11 @@ async def run(system: str, args: argparse.Namespace, folder: Path, values: list[
                 if not is_warm and name != "new-shape":
                     await bench.warm_up()
                     is_warm = True
-                values.append({"system": system, "case": name, **await bench.measure(CASES[name])})
+                passes, overruns = pacing.count_passes(folder / "passes")
+                measured = await bench.measure(CASES[name])
+                all_passes, all_overruns = pacing.count_passes(folder / "passes")
+                overran = (all_overruns - overruns) / (all_passes - passes)
+                values.append({"system": system, "case": name, **measured, "overran": overran})
                 print(values[-1], file=sys.stderr, flush=True)
 
 
@@ -238,7 +243,11 @@ def table(values: list[dict[str, Any]], systems: list[str]) -> str:
     names = dict.fromkeys(one["case"] for one in values)
     rows = [[CASES[name].title, *(cells[name, system] for system in systems)] for name in names]
     stalls = report.markdown(["longest stall, s", *(SYSTEMS[system] for system in systems)], rows)
-    return f"{stalls}\n\nResponses that differ from their baseline: {sum(one['changed'] for one in values)}"
+    changed, overran = sum(one["changed"] for one in values), max(one["overran"] for one in values)
+    notes = (
+        f"Responses that differ from their baseline: {changed}. Passes that overran their pace: up to {overran:.0%}."
+    )
+    return f"{stalls}\n\n{notes}"
 
 
 def main() -> None:
