@@ -54,3 +54,7 @@ class QuietTime:
 
     def recent_s(self, now: float) -> float:
         return self._longest_s if now - self._seen_at <= QUIET_MEMORY_S else 0.0
+
+    def reported_s(self, now: float) -> int:
+        """For another host. It is 0 while the group is healthy, so that it causes no message."""
+        return round(recent_s) if (recent_s := self.recent_s(now)) > MIN_STALL_S / 2 else 0

@@ -10,9 +10,10 @@ from sglang_kevlar.cluster.protocol import GroupState, Identity
 from sglang_kevlar.cluster.sessions.table import FORGET_AFTER_S, JoinedGroups
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.causes import Symptom
-from sglang_kevlar.core.group_messages import HANG_REPORT, KillGroupMessage
+from sglang_kevlar.core.group_messages import HANG_REPORT, QUIET_S, KillGroupMessage
 from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted, HangReported
+from sglang_kevlar.core.stall import QuietTime
 
 READY: dict[str, Any] = {"phase": "ready", "init_info": {"max_total_num_tokens": 5}}
 
@@ -90,6 +91,17 @@ def test_silence_and_suspicions_deprioritize_a_group_without_losing_it() -> None
     assert t.on_silence("s1", False) == []
     assert kinds(t.on_state("s1", state(), 2.0)) == [GroupTrusted]
     assert t.on_silence("gone", True) == []
+
+
+def test_a_group_is_known_to_be_quiet_before_it_stalls_and_shortly_after() -> None:
+    t, there = table(), QuietTime()
+    t.joined("s1", identity(), state(), 0.0)
+    there.note(1.0, 1.0)
+    assert there.reported_s(1.0) == 0, "an idle loop that sleeps would cause messages"
+    there.note(2.1, 2.0)
+    assert t.on_state("s1", msgspec.structs.replace(state(), init_info={QUIET_S: there.reported_s(2.0)}), 2.0) == []
+    t.on_state("s1", state(), 2.5)
+    assert [t.groups[2].lifecycle.watch.quiet.recent_s(now) for now in (3.0, 4.0)] == [2, 0]
 
 
 def test_disconnected_group_stays_in_the_table_until_it_expires() -> None:

@@ -17,7 +17,6 @@ from sglang_kevlar.cluster.protocol import GroupState
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.evidence import FailureFacts
-from sglang_kevlar.core.failure_detection import LONG_PHASE_S
 from sglang_kevlar.core.group_messages import (
     FAILURE_FACTS,
     HANG_REPORT,
@@ -105,8 +104,8 @@ class LocalGroup:
         info = None
         if ready:
             info = {**ready.init_info, WORN_S: math.ceil(lifecycle.worn_s(clock.monotonic()))}
-            if (quiet_s := lifecycle.watch.quiet.recent_s(clock.monotonic())) > LONG_PHASE_S:
-                info[QUIET_S] = round(quiet_s)
+            if quiet_s := lifecycle.watch.quiet.reported_s(clock.monotonic()):
+                info[QUIET_S] = quiet_s
         elif phase == "down":
             info = {FAILURE_FACTS: msgspec.to_builtins(self._facts)}
         if known.hang_report is not None:
