@@ -7,7 +7,6 @@ import errno
 import os
 import ssl
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -120,7 +119,7 @@ async def test_router_that_stalls_during_a_poll_gives_up_no_worker(fleet, monkey
         async def stall_once(*paths: str, **options: Any) -> Any:
             polls.extend(path for path in paths if path == "/model_info")
             if "/model_info" in paths and len(polls) == 1:
-                time.sleep(2.5)  # noqa: ASYNC251 - the router stalls, as when it swaps
+                await asyncio.sleep(2.5)  # all that a poll sees of a router that swaps
                 raise TimeoutError  # the event loop runs timers before it reads
             return await ask(*paths, **options)
 
