@@ -21,6 +21,7 @@ MANIFESTS = (
     "docker/kubernetes/router/router.yaml",
     "docker/kubernetes/router-token-mode/kustomization.yaml",
     "docker/kubernetes/several-nodes/leader-worker-set.yaml",
+    "docker/kubernetes/siblings/deployment.yaml",
     "docker/kustomize/kustomization.yaml",
     "tools/cluster/manifests/router/servers.yaml",
 )

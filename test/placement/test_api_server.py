@@ -30,7 +30,7 @@ def test_api_server_accepts_the_manifests_and_rejects_mistakes(tmp_path: Path) -
     policy["spec"]["podSelectors"] = {}
     (tmp_path / "wrong.yaml").write_text(yaml.safe_dump(policy))
     # Apply whole folders, as docs/guides/kubernetes.md does.
-    folders = (MANIFESTS, MANIFESTS / "router", tmp_path)
+    folders = (MANIFESTS, MANIFESTS / "router", MANIFESTS / "siblings", tmp_path)
     arguments = [argument for folder in folders for argument in ("-f", str(folder))]
     said = subprocess.run(
         [sys.executable, str(ROOT / "tools/cluster"), "check", *arguments],

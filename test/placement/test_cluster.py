@@ -73,3 +73,8 @@ def test_routers_lose_no_stream_while_workers_are_deleted_evicted_and_swap_addre
 @pytest.mark.usefixtures("cluster_host")
 def test_drop_in_pods_go_through_a_long_restart_with_the_probes_of_public_manifests() -> None:
     subprocess.run([*COMMAND, "try", "--nodes=1", "probes"], check=True, timeout=SCENARIO_TIMEOUT_S)
+
+
+@pytest.mark.usefixtures("cluster_host")
+def test_siblings_lose_no_request_through_30_kills_a_scale_up_and_a_rolling_update() -> None:
+    assert play_without_loss("--nodes=2", "siblings") >= 30, "a killed rank served no stream"

@@ -4,6 +4,7 @@
     .venv/bin/python tools/cluster try               run all scenarios, each with 50 streams that must survive
     .venv/bin/python tools/cluster try upgrade cut   run some scenarios; uses a temporary cluster if none is up
     .venv/bin/python tools/cluster try probes        restart drop-in pods under the probes of public manifests
+    .venv/bin/python tools/cluster try siblings      kill ranks of pods that cover for each other; scale and update them
     .venv/bin/python tools/cluster up                start a cluster; then apply, kubectl, helm, node, down
     .venv/bin/python tools/cluster check -f FILE     validate a manifest with an API server; needs no root or cluster
 
@@ -22,15 +23,16 @@ from pathlib import Path
 
 import nodes
 import scenarios
+import siblings
 from control_plane import check
 from deployed import MANIFESTS, Deployed
 from images import manifest_tag
 from whole_cluster import Cluster
 
 PASSED_ON = ("kubectl", "helm", "check")
-#: the scenario of probe_sets.py, which brings its own pods and clients
-PROBES = "probes"
-SCENARIOS = [*scenarios.ALL, PROBES]
+#: the scenarios of probe_sets.py and siblings.py, which bring their own pods and clients
+PROBES, SIBLINGS = "probes", "siblings"
+SCENARIOS = [PROBES, SIBLINGS, *scenarios.ALL]
 
 
 def _parse() -> argparse.Namespace:
@@ -71,7 +73,8 @@ def _try(cluster: Cluster, args: argparse.Namespace) -> int:
         Deployed(cluster).prepare()
         probe_sets = [*nodes.inside("cp"), sys.executable, str(Path(__file__).with_name("probe_sets.py"))]
         has_passed = PROBES not in names or subprocess.run(probe_sets).returncode == 0
-        has_passed &= scenarios.play(cluster, [name for name in names if name != PROBES])
+        has_passed &= SIBLINGS not in names or siblings.play(cluster)
+        has_passed &= scenarios.play(cluster, [name for name in names if name in scenarios.ALL])
         return 0 if has_passed else 1
     finally:
         if alone and cluster.runs:

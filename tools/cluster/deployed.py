@@ -8,7 +8,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -172,8 +172,9 @@ class Result(NamedTuple):
 class Streams:
     """Clients outside the cluster. The constructor returns once they have received their first responses."""
 
-    def __init__(self, url: str, api_key: str) -> None:
-        command = [*nodes.inside("cp"), sys.executable, Path(__file__).with_name("streams.py"), url, FOLDER / "streams"]
+    def __init__(self, url: str, api_key: str, folder: Path = FOLDER / "streams", flags: Sequence[str] = ()) -> None:
+        """``folder`` and ``flags`` are arguments of streams.py."""
+        command = [*nodes.inside("cp"), sys.executable, Path(__file__).with_name("streams.py"), url, folder, *flags]
         self._process = subprocess.Popen(
             [str(part) for part in command],
             stdin=subprocess.PIPE,
