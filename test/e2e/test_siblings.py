@@ -17,7 +17,7 @@ import pytest
 from kevlar_testing.certificates import certificate
 from kevlar_testing.e2e.audits import ctl
 from kevlar_testing.e2e.logprobs import LOGPROB_TOLERANCE, largest_difference, scored
-from kevlar_testing.e2e.pods import KevlarPod, lenders_in, running_siblings, wait_for_siblings
+from kevlar_testing.e2e.pods import KevlarPod, lenders_in, running_siblings, wait_for_kv_holder, wait_for_siblings
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import RECOMPUTED, flush, request, run_all, tokens, update
@@ -36,14 +36,6 @@ def pods(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[lis
     folder = tmp_path_factory.mktemp("pods")
     with running_siblings(2, models / "llama-f32", folder, "--enable-metrics", env=CLUSTER_KEY) as running:
         yield running
-
-
-def wait_for_kv_holder(server: Server) -> None:
-    def replicates_to_sibling(status: dict) -> bool:
-        holders = [row["name"] for row in status["siblings"]["borrows_from"] if row["holds_kv"]]
-        return [status["groups"][0]["shadow"]["to"]] == holders
-
-    server.wait(replicates_to_sibling, "KV replication to a sibling", 60)
 
 
 def generated_tokens(server: Server) -> int:

@@ -58,6 +58,8 @@ class Answer:
     after_end: str = ""
     #: why the response may differ from a failure-free one, if SGLang-Kevlar has marked it
     approximate: str = ""
+    #: tokens that were recomputed after a failover, if the endpoint reports them
+    recomputed: int = 0
     #: the mode in which SGLang-Kevlar's router has served it
     mode: str = ""
     events: int = 0
@@ -196,6 +198,7 @@ def read_event(answer: Answer, event: Event, path: str, stream: bool) -> None:
     try:
         mark = event.get("kevlar") or event.get("meta_info", {}).get("kevlar") or {}
         answer.approximate = mark.get("approximate") or answer.approximate
+        answer.recomputed = max(answer.recomputed, mark.get("recomputed_tokens", 0))
         READERS[path](answer, event, stream)
     except (KeyError, TypeError, IndexError, AttributeError) as error:
         answer.error = answer.error or f"not the endpoint's format ({error!r}): {str(event)[:300]}"

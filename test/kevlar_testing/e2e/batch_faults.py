@@ -26,6 +26,8 @@ class BatchFaults:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        #: While this file exists, no rank loads its weights.
+        self.hold_file = folder / "hold"
         (folder / "crashes").mkdir(parents=True)
         self.plant()
         self.environment = {VARIABLE: str(folder), "KEVLAR_TEST_BROKEN": "with_batch_faults"}
@@ -34,6 +36,10 @@ class BatchFaults:
         """``most``: the ``prefill_tokens``, ``requests`` or ``context`` above which a batch fails."""
         (self._folder / "draft").write_text(json.dumps({"error": error, "most": most}))
         (self._folder / "draft").replace(self._folder / "fault")
+
+    def crash_next_pass(self, pid: int) -> None:
+        """That rank raises `ILLEGAL_ACCESS` in its next forward pass, whatever the batch is."""
+        (self._folder / f"crash {pid}").touch()
 
     def raise_strays(self, count: int) -> None:
         """A lone rank raises a `KeyError` after each of its next decode steps for a long stream, once in an epoch."""
@@ -46,7 +52,7 @@ class BatchFaults:
         return len(os.listdir(self._folder / "crashes"))
 
     def hold_restarts(self) -> None:
-        (self._folder / "hold").touch()
+        self.hold_file.touch()
 
     def finish_restarts(self) -> None:
         """The ranks that wait now load their weights. Later ones wait again, if `hold_restarts` was called."""
@@ -63,7 +69,7 @@ class BatchFaults:
         try:
             yield
         finally:
-            (self._folder / "hold").unlink()
+            self.hold_file.unlink()
             self.finish_restarts()
 
 
@@ -85,7 +91,8 @@ def install() -> None:
             "requests": len(batch.reqs) if batch.forward_mode.is_decode() else 0,
             "context": max(len(req.origin_input_ids) + len(req.output_ids) for req in batch.reqs),
         }
-        if has_lost_context or any(sizes[name] > most for name, most in fault["most"].items()):
+        is_doomed = has_lost_context or (folder / f"crash {os.getpid()}").exists()
+        if is_doomed or any(sizes[name] > most for name, most in fault["most"].items()):
             (folder / "crashes" / str(os.getpid())).touch()
             if fault["error"] == HANG:
                 time.sleep(10**6)

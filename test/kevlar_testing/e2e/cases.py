@@ -36,8 +36,7 @@ class Answer(wire.Answer):
     redirects: int = 0
     #: why the response is approximate, if the server reports that
     approximate: str = ""
-    #: tokens that the last group recomputed, and prompt tokens that it found in its cache
-    recomputed: int = 0
+    #: prompt tokens that the last group found in its cache
     cached: int = 0
 
     @property
@@ -60,7 +59,6 @@ class Answer(wire.Answer):
         ours = meta.get("kevlar", {})
         self.redirects = max(self.redirects, ours.get("redirects", 0))
         self.approximate = ours.get("approximate", "")
-        self.recomputed = max(self.recomputed, ours.get("recomputed_tokens", 0))
         self.cached = meta.get("cached_tokens", 0)
 
     def difference(self, other: Answer) -> str | None:

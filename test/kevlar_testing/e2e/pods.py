@@ -8,12 +8,15 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import httpx
+import psutil
 
 from kevlar_testing.e2e.batch_faults import BatchFaults
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
+from kevlar_testing.net.balancer import Balancer
 from kevlar_testing.ports import free_port
 from kevlar_testing.processes import command_line
 from kevlar_testing.waiting import eventually
@@ -24,18 +27,38 @@ ROUTERS = Path(os.environ.get("KEVLAR_ROUTERS") or f"{sys.prefix}/routers")
 ROUTER_MODULES = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}
 MODEL_NAME = "tiny"
 _FLAGS = ("--served-model-name", MODEL_NAME, "--sleep-on-idle")
+_PLAIN_HAPROXY = """
+defaults
+    mode http
+    retries 0
+    option http-no-delay
+    timeout connect 10s
+    timeout check 10s
+    timeout client 1h
+    timeout server 1h
+listen pods
+    bind 127.0.0.1:{port}
+    balance roundrobin
+    option httpchk GET /health
+"""
 
 
 class KevlarPod:
     """As on a GPU, it has no warm standby, so a restart loads the weights."""
 
     def __init__(
-        self, model: Path, folder: Path, *flags: str, env: Mapping[str, str] = {}, port: int | None = None
+        self,
+        model: Path,
+        folder: Path,
+        *flags: str,
+        env: Mapping[str, str] = {},
+        port: int | None = None,
+        groups: int = 1,
     ) -> None:
         self.faults = BatchFaults(folder)
         flags = (*_FLAGS, "--fleet", "on", "--next-epoch", "off", *flags)
         environment = {**self.faults.environment, **env}
-        self.server = Server(model, folder / "log", *flags, groups=1, env=environment, port=port)
+        self.server = Server(model, folder / "log", *flags, groups=groups, env=environment, port=port)
         self.url = self.server.url
 
     def wait_ready(self) -> None:
@@ -43,6 +66,9 @@ class KevlarPod:
 
     def kill_rank(self) -> None:
         self.server.kill(0)
+
+    def crash_rank(self) -> None:
+        self.faults.crash_next_pass(self.server.pid(0, "rank"))
 
     def restart_if_exited(self) -> None:
         assert self.server.process.poll() is None, self.server.log_end()
@@ -63,9 +89,15 @@ class SglangPod:
         self._worker.wait_ready()
 
     def kill_rank(self) -> None:
+        self._rank().kill()
+
+    def crash_rank(self) -> None:
+        self.faults.crash_next_pass(self._rank().pid)
+
+    def _rank(self) -> psutil.Process:
         children = self._worker.process.children(recursive=True)
         (scheduler,) = (child for child in children if "sglang::scheduler" in command_line(child.pid))
-        scheduler.kill()
+        return scheduler
 
     def restart_if_exited(self) -> None:
         """What kubelet does, without its backoff."""
@@ -116,6 +148,14 @@ def wait_for_siblings(pods: Sequence[KevlarPod]) -> None:
         pod.server.wait(lambda status: len(lenders_in(status)) == min(len(pods) - 1, 4), "siblings that lend", 60)
 
 
+def wait_for_kv_holder(server: Server) -> None:
+    def replicates_to_sibling(status: dict) -> bool:
+        holders = [row["name"] for row in status["siblings"]["borrows_from"] if row["holds_kv"]]
+        return [status["groups"][0]["shadow"]["to"]] == holders
+
+    server.wait(replicates_to_sibling, "KV replication to a sibling", 60)
+
+
 def lenders_in(status: dict) -> list[dict]:
     return [row for row in status["siblings"]["borrows_from"] if row["reason"] is None]
 
@@ -146,6 +186,22 @@ def other_router(name: str, worker_urls: Sequence[str], log: Path, *flags: str) 
             process.wait(20)
         process.kill()
         process.wait()
+
+
+class _PlainHaproxy(Balancer):
+    """It knows only SGLang's health check, has HAProxy's default intervals, and retries nothing."""
+
+    def _configuration(self) -> str:
+        servers = "".join(f"    server {name} {host}:{port} check\n" for name, (host, port) in self._servers.items())
+        return _PLAIN_HAPROXY.format(port=self.port) + servers
+
+
+@contextlib.contextmanager
+def plain_haproxy(worker_urls: Sequence[str]) -> Iterator[str]:
+    """Yields its URL."""
+    servers = {f"pod{number}": ("127.0.0.1", urlsplit(url).port) for number, url in enumerate(worker_urls)}
+    with _PlainHaproxy(servers) as balancer:
+        yield balancer.url
 
 
 def healthy_workers(router_url: str) -> list[dict]:
