@@ -291,7 +291,8 @@ class Failover(ABC, Generic[RequestT]):
         if requests := self.dispatcher.requests_on(event.group, event.epoch):
             self.dispatcher.judge.on_loss(event, channel.lifecycle, requests, clock.monotonic())
             self.groups.borrowing.on_lender_lost(channel.lifecycle, requests)
-            entries = self.journal.fence(event.group, event.epoch, counted=not event.is_on_purpose)
+            # Without the loan the request would have kept this failover. `Borrowing` bounds such losses.
+            entries = self.journal.fence(event.group, event.epoch, counted=False)
             self._migrate(entries, event, kv_holder=None)
             self.dispatcher.waiting.requeue([held.rid for held in self.dispatcher.waiting])
         self.route()

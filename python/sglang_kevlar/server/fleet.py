@@ -21,7 +21,7 @@ from sglang_kevlar.server.plugin import Frontend, ServerPlugin
 from sglang_kevlar.server.probe_paths import FRONTEND_READY
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from fastapi import FastAPI, Request
     from starlette.types import ASGIApp, Receive, Scope, Send
@@ -146,28 +146,39 @@ class _GiveBack(RequestHooks):
         self._dispatcher = failover.dispatcher
         self._outage = outage
         self._endings = PerIterationLimiter(ABORTS_PER_ITERATION)
+        #: by ``id``: the requests that were ahead of the hold queue at the last poll, each with the time since when
+        self._unsubmitted: dict[int, tuple[RequestOutcome, float]] = {}
 
     async def poll(self) -> None:
         now, borrowing = clock.monotonic(), self._failover.groups.borrowing
+        seen_before, self._unsubmitted = self._unsubmitted, {}
         if not self._outage.gives_back(now):
             return
         held = [self._dispatcher.in_flight[each.rid] for each in self._dispatcher.waiting]
-        # A batch is retried as a whole, so one suspect keeps all of it here.
-        with_suspect = {id(each.outcome) for each in held if self._is_suspect(each)}
-        has_lender = borrowing.may_lend_new_requests()
-        for request in held:
-            is_due = not has_lender or now - request.waits_since >= SIBLING_WAIT_S
-            if is_due and _can_be_retried(request.outcome) and id(request.outcome) not in with_suspect:
+        wait_s = SIBLING_WAIT_S if borrowing.may_lend_new_requests() else 0.0
+        overdue = [each for each in held if now - each.waits_since >= wait_s]
+        # A batch is retried as a whole, so one suspect keeps all of it here, as does a request that a sibling runs.
+        staying = {id(each.outcome) for each in (*filter(self._is_suspect, held), *self._on_siblings())}
+        for request in overdue:
+            if _can_be_retried(request.outcome) and id(request.outcome) not in staying:
                 self._endings.enter(partial(self._refuse_if_held, request))
-        if has_lender:
+        if wait_s and not overdue:
             return  # requests are being prepared for a sibling, or wait for those that run there
+
+        def has_waited(outcome: RequestOutcome) -> bool:
+            if not _can_be_retried(outcome) or outcome.submitted:
+                return False
+            _, since = self._unsubmitted[id(outcome)] = seen_before.get(id(outcome), (outcome, now))
+            return now - since >= wait_s
+
         # These wait for a slot of --max-concurrent-requests or for --media-memory, which the streams may keep.
         self._failover.slots.refuse_waiting(GIVEN_BACK)
-        unsubmitted = middleware.fail_unstarted_responses(
-            GIVEN_BACK, lambda outcome: _can_be_retried(outcome) and not outcome.submitted
-        )
-        for _ in range(unsubmitted):
+        for _ in range(middleware.fail_unstarted_responses(GIVEN_BACK, has_waited)):
             self._failover.metrics.refused(GIVEN_BACK.kind)
+
+    def _on_siblings(self) -> Iterator[SglangRequest]:
+        for channel in self._failover.groups.borrowed.values():
+            yield from self._dispatcher.requests_on(channel.group, channel.epoch)
 
     def _is_suspect(self, request: SglangRequest) -> bool:
         standing = self._dispatcher.judge.standing(request)

@@ -4,7 +4,8 @@ Borrowing must not spread a failure. So these requests wait for their own replic
 
 * a suspect that needs a trial, and any request that was on a sibling when that failed without an explanation;
 * the other requests of such a request's call, which is why one call uses only one sibling at a time;
-* new requests after a crash from load;
+* new requests after a crash from load, and streams that would give a lender a batch like the one that has failed;
+* requests that lenders have returned or lost too often;
 * requests that a lender could not hand back, because they cannot resume.
 """
 
@@ -15,6 +16,8 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.batch_limits import may_be_load
+from sglang_kevlar.core.batch_sizes import FLOOR_REQUESTS, BatchSize
 from sglang_kevlar.core.blame import Standing
 from sglang_kevlar.core.borrowing import Borrowing
 from sglang_kevlar.core.evidence import EpochId, Incident, Verdict
@@ -26,6 +29,7 @@ from sglang_kevlar.core.in_flight import Call, InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.placement import Cause
+from sglang_kevlar.core.queue_report import MAX_RESERVED_TOKENS
 from sglang_kevlar.core.weights_name import may_be_same
 from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.siblings.protocol import Marks, Need, Return
@@ -35,6 +39,9 @@ logger = logging.getLogger(__name__)
 
 #: how long a sibling gets no request after it has returned one for lack of capacity
 FULL_BACKOFF_S = 1.0
+#: A request stays at home once it has been returned so often, or so many lenders or links have failed under it. It
+#: may need what no offer shows, such as a slot for its adapter, and each return restarts its --hold-timeout.
+MAX_RETURNS, MAX_LOST_LENDERS = 12, 2
 
 
 class Borrower(Borrowing, RequestHooks):
@@ -69,8 +76,12 @@ class Borrower(Borrowing, RequestHooks):
         self._speed: Speed | None = None
         #: the losses since an own replica was last healthy, also those of siblings that had requests of ours
         self._incidents: dict[EpochId, Incident] = {}
+        #: what these incidents allow a lender's batches to become; empty if they set no limit
+        self._batch_limit = BatchSize()
+        #: the requests that were lent under a limit of the prefill, and may still be in theirs
+        self._prefilling: list[InFlight] = []
         #: for each call in flight that has used a sibling: the last such replica
-        self._lender_of: dict[Call, GroupLifecycle] = {}
+        self._lender_of: dict[Call, Channel] = {}
         #: the calls with a suspect
         self._suspect_calls: set[Call] = set()
         self._has_waiting_streams = False
@@ -86,22 +97,46 @@ class Borrower(Borrowing, RequestHooks):
         is_stream = bool(request.delivered_tokens)
         if not is_stream and (self._has_waiting_streams or self._has_crashed_from_load()):
             return
-        tokens, only = request.entry.reserved_tokens, self._only_lender_for(request)
+        only = self._only_lender_for(request)
         for sibling in self._usable():
             is_open = is_stream or sibling.offer.takes_new_requests
-            is_allowed = only is None or only is sibling.lifecycle
-            if is_open and is_allowed and _has_capacity(sibling) and self._load_of(sibling).can_run(tokens):
+            is_allowed = only is None or only is sibling.channel
+            if is_open and is_allowed and self._fits(request, sibling) and self._keeps_batch_limit(request, sibling):
                 yield sibling.id
+
+    def _fits(self, request: InFlight, sibling: Sibling) -> bool:
+        is_congested = sibling.link is None or sibling.link.is_congested
+        if not sibling.offer.tokens or is_congested or clock.monotonic() < sibling.full_until:
+            return False
+        return self._load_of(sibling).can_run(self._tokens_to_start(request))
+
+    def _tokens_to_start(self, request: InFlight) -> int:
+        """The KV that a scheduler must have free, as `core.capacity` counts it for the lender."""
+        entry, max_req_len = request.entry, self._groups.limits.present.max_req_len
+        longest = min(max_req_len, entry.prompt_tokens + (request.max_new_tokens or max_req_len))
+        return max(entry.context_tokens, min(longest, entry.context_tokens + MAX_RESERVED_TOKENS))
+
+    def _keeps_batch_limit(self, request: InFlight, sibling: Sibling) -> bool:
+        limit = self._batch_limit
+        if 0 < limit.requests <= self._load_of(sibling).all_requests:
+            return False
+        there = [each for each in self._prefilling if _is_in_prefill(each) and each.attempt.group == sibling.id]
+        return not there or sum(each.entry.context_tokens for each in (*there, request)) <= limit.prefill_tokens
 
     def stays_home(self, request: InFlight) -> bool:
         """Whether no sibling may get the request, whatever their capacity."""
         entry = request.entry
         cannot_return = entry.non_resumable_reason is not None or entry.bound_to is not None
         was_refused = any(lifecycle.known.is_borrowed for lifecycle in request.refused_by)
-        if cannot_return or was_refused or request.is_probe:
+        if cannot_return or was_refused or request.is_probe or self._has_tried_too_often(request):
             return True
         standing = self._judge.standing(request)
         return standing.is_tried or standing is Standing.ACCUSED or self.is_suspect(request)
+
+    def _has_tried_too_often(self, request: InFlight) -> bool:
+        entry, siblings = request.entry, self._source.table.groups
+        lost_lenders = sum(strike.is_counted and strike.incident.group in siblings for strike in entry.strikes)
+        return entry.moves >= MAX_RETURNS or lost_lenders >= MAX_LOST_LENDERS
 
     def is_suspect(self, request: InFlight) -> bool:
         if request.call in self._suspect_calls:
@@ -116,7 +151,7 @@ class Borrower(Borrowing, RequestHooks):
         """A request that fits no sibling must not hold up the smaller ones."""
         if self.stays_home(request):
             return None
-        return request.entry.reserved_tokens.bit_length(), self._only_lender_for(request)
+        return self._tokens_to_start(request).bit_length(), self._only_lender_for(request)
 
     def may_lend_new_requests(self) -> bool:
         has_lender = any(not sibling.offer.is_stalled for sibling in self._usable())
@@ -135,13 +170,13 @@ class Borrower(Borrowing, RequestHooks):
     def _load_of(self, sibling: Sibling) -> GroupLoad:
         return self._groups.router.load_of(sibling.id)
 
-    def _only_lender_for(self, request: InFlight) -> GroupLifecycle | None:
-        """The sibling that the request's call is using."""
+    def _only_lender_for(self, request: InFlight) -> Channel | None:
+        """The sibling that the request's call is using. A lost one stays that until its requests are judged."""
         call = request.call
-        if call is None or len(call.requests) < 2:
+        if call is None or call.requests in ([], [request.entry.rid]):  # a call lists a request after placing it
             return None
         lender = self._lender_of.get(call)
-        return None if lender is None or lender.is_over else lender
+        return None if lender is None or lender.closed else lender
 
     def _has_crashed_from_load(self) -> bool:
         return any(is_from_load(incident, self._failover) for incident in self._incidents.values())
@@ -152,23 +187,38 @@ class Borrower(Borrowing, RequestHooks):
         self._weights_id = ready.lifecycle.weights_id
 
     def on_group_lost(self, group: int, epoch: int) -> None:
-        self._incidents[group, epoch] = self._judge.incident(group, epoch)
+        self._note_incident(self._judge.incident(group, epoch))
 
     def on_lender_lost(self, lifecycle: GroupLifecycle, requests: Sequence[InFlight]) -> None:
-        self._incidents[lifecycle.group, lifecycle.epoch] = self._judge.incident(lifecycle.group, lifecycle.epoch)
+        self._note_incident(self._judge.incident(lifecycle.group, lifecycle.epoch))
+        self._note_suspect_calls(requests)
+
+    def _note_suspect_calls(self, requests: Sequence[InFlight]) -> None:
         self._suspect_calls.update(each.call for each in requests if each.call is not None and self.is_suspect(each))
+
+    def _note_incident(self, incident: Incident) -> None:
+        self._incidents[incident.id] = incident
+        self._batch_limit = self._batch_limit.strictest(_limit_after(incident, self._failover))
+        self._send_need()  # ahead of the requests that migrate
 
     def on_groups_changed(self) -> None:
         for load in self._groups.router.groups.values():
             self._speed = load.speed
-            self._incidents.clear()
+            if not load.lifecycle.suspicions:
+                self._incidents.clear()
+                self._batch_limit = BatchSize()
+                self._prefilling.clear()
         for sibling in self._source.table.groups.values():
             self._follow_offer(sibling)
 
     def on_dispatch(self, request: InFlight, message: Any) -> None:
-        channel = self._groups.borrowed.get(request.attempt.group)
-        if channel is not None and request.call is not None:
-            self._lender_of[request.call] = channel.lifecycle
+        if (channel := self._groups.borrowed.get(request.attempt.group)) is None:
+            return
+        if request.call is not None:
+            self._lender_of[request.call] = channel
+        if self._batch_limit.prefill_tokens:
+            others = (each for each in self._prefilling if each is not request and _is_in_prefill(each))
+            self._prefilling = [*others, request]
 
     def on_message(self, channel: Channel, message: object) -> bool:
         if not isinstance(message, Return | Marks):
@@ -178,6 +228,8 @@ class Borrower(Borrowing, RequestHooks):
         if isinstance(message, Marks):
             self._mark(request, message)
             return True
+        if request.abort_requested:
+            return True  # its abort follows in the channel, and would not find it in the hold queue
         if message.refusal:
             said = "Sibling %s has refused request %r, which waits for its own replica: %s"
             self._log("refused", said, channel.place.name, request.entry.rid[:128], message.refusal)
@@ -224,11 +276,7 @@ class Borrower(Borrowing, RequestHooks):
 
         self._source.review(is_in_use)
         self._has_waiting_streams = is_borrowing and self._any_stream_waits()
-        need = Need(is_borrowing, self._has_waiting_streams)
-        for sibling in self._source.table.groups.values():
-            if sibling.link is not None and sibling.is_connected and sibling.need != need:
-                sibling.need = need
-                sibling.link.send(need)
+        self._send_need()
         if self._lender_of:
             calls = self._dispatcher.calls
             self._lender_of = {call: lender for call, lender in self._lender_of.items() if call in calls}
@@ -237,6 +285,13 @@ class Borrower(Borrowing, RequestHooks):
             async with self._failover.lock:
                 self._return_to_drained_replica()
                 self._leave_stalled_siblings()
+
+    def _send_need(self) -> None:
+        need = Need(self._groups.is_borrowing(), self._has_waiting_streams, self._batch_limit.requests)
+        for sibling in self._source.table.groups.values():
+            if sibling.link is not None and sibling.is_connected and sibling.need != need:
+                sibling.need = need
+                sibling.link.send(need)
 
     def _any_stream_waits(self) -> bool:
         heads = (self._dispatcher.in_flight[held.rid] for held, _ in self._dispatcher.waiting.queue.heads())
@@ -263,29 +318,51 @@ class Borrower(Borrowing, RequestHooks):
             if sibling.offer.is_stalled:
                 requests = self._dispatcher.requests_on(sibling.id, sibling.epoch)
                 going = [each for each in requests if each.entry.had_token and not self._judge.has_streak(each)]
-                if going:
-                    self._judge.on_relief(sibling.id, sibling.epoch, going, clock.monotonic())
-                    self._take_back(going)
+                self._take_back(going, sibling)
 
     async def recall(self) -> None:
         """Take all requests back, as before a pause."""
         async with self._failover.lock:
             for sibling in self._source.table.groups.values():
-                self._take_back(self._dispatcher.requests_on(sibling.id, sibling.epoch) if sibling.lends else [])
+                if sibling.lends:
+                    self._take_back(self._dispatcher.requests_on(sibling.id, sibling.epoch), sibling)
 
-    def _take_back(self, requests: list[InFlight]) -> None:
+    def _take_back(self, requests: list[InFlight], sibling: Sibling) -> None:
+        if requests and sibling.offer.is_stalled:
+            self._judge.on_relief(sibling.id, sibling.epoch, requests, clock.monotonic())
+            self._note_suspect_calls(requests)
         for request in requests:
             self._dispatcher.relocate(request, Cause.FAILOVER)
         self._dispatcher.pump()
 
 
 def is_from_load(incident: Incident, failover: Failover[Any]) -> bool:
-    """Whether there is evidence that load has caused a crash. A poison request may run out of memory too."""
+    """Whether there is evidence that load has caused a crash. A poison request may run out of memory too.
+
+    A decode step with more requests than ever before is enough. A batch limit waits for a second such crash, but four
+    siblings would have theirs at once. A prefill of a new size is not, because many poison requests are long.
+    """
     if incident.verdict is not Verdict.OPEN:
         return incident.verdict is Verdict.LOAD
-    return incident.facts.is_out_of_memory or failover.dispatcher.judge.limits.may_explain(incident)
+    has_evidence = incident.facts.is_out_of_memory or failover.dispatcher.judge.limits.may_explain(incident)
+    return has_evidence or _unproven(incident).requests > FLOOR_REQUESTS
 
 
-def _has_capacity(sibling: Sibling) -> bool:
-    is_congested = sibling.link is None or sibling.link.is_congested
-    return sibling.offer.tokens > 0 and not is_congested and clock.monotonic() >= sibling.full_until
+def _unproven(incident: Incident) -> BatchSize:
+    """Those sizes of a crashed batch that had never run well in its epoch."""
+    batch = incident.facts.batch
+    return batch.running.above(batch.ran_well) if batch is not None and may_be_load(incident) else BatchSize()
+
+
+def _limit_after(incident: Incident, failover: Failover[Any]) -> BatchSize:
+    """Half of a batch whose size may have caused a crash. The lender's own arrivals come on top."""
+    failed, batch = _unproven(incident), incident.facts.batch
+    if batch is not None and is_from_load(incident, failover):
+        # Under the overlap schedule, a decode step is in flight beside most prefills.
+        prefill_tokens = batch.running.prefill_tokens
+        failed = BatchSize(prefill_tokens, failed.requests if prefill_tokens else batch.running.requests)
+    return BatchSize(failed.prefill_tokens // 2, failed.requests // 2 if failed.requests > FLOOR_REQUESTS else 0)
+
+
+def _is_in_prefill(request: InFlight) -> bool:
+    return request.entry.attempt is not None and not request.entry.had_token

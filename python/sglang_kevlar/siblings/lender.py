@@ -18,6 +18,7 @@ from sglang_kevlar.core.capacity import Capacity
 from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
@@ -152,7 +153,7 @@ class Lender(RequestHooks):
         client.requests[message.rid] = request
         if self._dispatcher.judge.convicted.find(request.digest) is not None:
             self.hand_back(request, "an equal request has crashed its replica")
-        elif not self._fits(request, replica, capacity):
+        elif not self._fits(request, replica, capacity) or not _keeps_batch_limit(client, self._load_of(replica)):
             self.hand_back(request)
         else:
             capacity.add(request)
@@ -163,9 +164,12 @@ class Lender(RequestHooks):
     def _fits(self, request: InFlight, replica: GroupLifecycle, capacity: Capacity) -> bool:
         if not self._takes_requests(replica) or (not request.delivered_tokens and self._streams_wait()):
             return False
-        load = self._groups.router.load_of(replica.group)
+        load = self._load_of(replica)
         lacks_slot = 0 < load.adapter_slots <= len(load.adapters) and request.adapter not in load.adapters
         return not load.all_requests or (load.has_place and not lacks_slot and capacity.has_kv_for(request))
+
+    def _load_of(self, replica: GroupLifecycle) -> GroupLoad:
+        return self._groups.router.load_of(replica.group)
 
     def _takes_requests(self, replica: GroupLifecycle) -> bool:
         has_backlog = clock.monotonic() - self._queued_since.get(replica, math.inf) >= BACKLOG_S
@@ -177,13 +181,13 @@ class Lender(RequestHooks):
 
     def _capacity(self, replica: GroupLifecycle) -> Capacity:
         if replica not in self._capacities:
-            load = self._groups.router.load_of(replica.group)
+            load = self._load_of(replica)
             requests = self._dispatcher.requests_on(replica.group, replica.epoch)
             self._capacities[replica] = Capacity(load, requests, waiting=0, threshold=None, is_polled=False)
         return self._capacities[replica]
 
     def _offer_for(self, client: Client, replica: GroupLifecycle) -> Offer:
-        load = self._groups.router.load_of(replica.group)
+        load = self._load_of(replica)
         attempts = (request.entry.attempt for request in client.requests.values())
         used_tokens = sum(attempt.reserved_tokens for attempt in attempts if attempt is not None)
         return Offer(
@@ -219,11 +223,11 @@ class Lender(RequestHooks):
         replica = client.replica
         if replica is not None and replica.is_over:
             return  # `on_group_lost` follows, and has the verdict
-        if own_refusal := client.refusal():
-            self._withdraw(client, Withdrawal(own_refusal, awaits_listing=True))
-        elif reason := self.why_not():
-            self._withdraw(client, Withdrawal(reason))
-        elif replica is None or self._why_not_lent(replica):
+        own_refusal = client.refusal()
+        reason = own_refusal or self.why_not() or ("" if replica is None else self._why_not_lent(replica))
+        if reason:
+            self._withdraw(client, Withdrawal(reason, _stall_of(replica), awaits_listing=bool(own_refusal)))
+        if client.replica is None and not own_refusal and not self.why_not():
             self._lend(client)
 
     def _lend(self, client: Client) -> None:
@@ -233,13 +237,12 @@ class Lender(RequestHooks):
         lendable = (each for each in self._groups.channels.values() if not self._why_not_lent(each.lifecycle))
         channel = min(lendable, key=count_clients)
         replica = channel.lifecycle
-        self._end_all(client)
         client.replica = replica
         client.epoch += 1
         client.offer = None
         client.offer_due_at = 0.0
         client.reason = ""
-        places = self._groups.router.load_of(replica.group).places
+        places = self._load_of(replica).places
         limits = replica.known.limits
         client.link.send(Replica(client.epoch, replica.weights_id, limits, places, *self._stores_of(channel)))
 
@@ -322,7 +325,7 @@ class Lender(RequestHooks):
         failure = Failure(
             is_unexplained=incident.verdict in (Verdict.OPEN, Verdict.LOAD),
             is_from_load=is_from_load(incident, self._failover),
-            lasted_s=min(max(0.0, clock.monotonic() - incident.began_at), 1e6),
+            lasted_s=_since(incident.began_at),
         )
         for client in self.clients:
             if client.replica is not None and (client.replica.group, client.replica.epoch) == (group, epoch):
@@ -339,3 +342,23 @@ class Lender(RequestHooks):
         for request in [each for each in self._loans if in_flight.get(each.entry.rid) is not each]:
             self.hand_back(request, "it has ended with an error")
         self.review()
+
+
+def _keeps_batch_limit(client: Client, load: GroupLoad) -> bool:
+    """The borrower keeps its limit too, but does not know what other borrowers have just sent."""
+    return not 0 < client.need.max_requests <= load.all_requests
+
+
+def _stall_of(replica: GroupLifecycle | None) -> Failure | None:
+    """A request may have hung a replica that is withdrawn before it is declared lost."""
+    if replica is None or not replica.suspicions or replica.held_up:
+        return None
+    stall = replica.watch.stall
+    return Failure(
+        is_unexplained=True, is_from_load=False, lasted_s=0 if stall is None else _since(stall.certain_since)
+    )
+
+
+def _since(began_at: float) -> float:
+    """For `Failure.lasted_s`."""
+    return min(max(0.0, clock.monotonic() - began_at), 1e6)

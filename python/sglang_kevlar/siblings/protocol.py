@@ -85,6 +85,8 @@ class Need(msgspec.Struct, frozen=True, tag="need"):
     is_borrowing: bool = False
     #: whether streams wait for capacity, so that no borrower should get any for new requests
     has_waiting_streams: bool = False
+    #: after a crash from load: how many requests a replica may run with the borrower's; 0 for no limit
+    max_requests: int = 0
 
 
 class Request(msgspec.Struct, frozen=True, tag="request"):

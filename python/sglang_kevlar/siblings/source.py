@@ -244,7 +244,8 @@ class SiblingGroups(GroupSource):
                 level = logging.INFO if disconnect.is_mismatch else logging.DEBUG
                 logger.log(level, "Sibling %s is not used: %s", address, disconnect.reason)
             self.neighbours.on_rejected(address, disconnect.reason, now, disconnect.is_mismatch)
-        kind: LossKind = "exit" if disconnect.is_crash else "network"
+        may_be_our_fault = disconnect.is_crash or sibling.offer.is_stalled
+        kind: LossKind = "exit" if may_be_our_fault else "network"
         self._drop(sibling, Loss(kind, disconnect.reason, now))
         self._review_at = 0.0
 

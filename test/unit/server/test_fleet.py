@@ -18,7 +18,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.fleet import GIVEN_BACK, NO_REPLICA_FIELD, ROUTER_HEADER
 from sglang_kevlar.server.admin_routes import status_response
 from sglang_kevlar.server.early_keep_alive import EarlyKeepAlive
-from sglang_kevlar.server.fleet import PROBES_KNOWN_AFTER_S, FleetPlugin, OutagePlugin
+from sglang_kevlar.server.fleet import PROBES_KNOWN_AFTER_S, SIBLING_WAIT_S, FleetPlugin, OutagePlugin
 from sglang_kevlar.server.limits import Limits
 from sglang_kevlar.server.middleware import OutcomeMiddleware
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
@@ -147,6 +147,27 @@ def test_requests_that_wait_ahead_of_the_hold_queue_get_503_too() -> None:
         await crash(pod, "begun", restarts=False)
         await asyncio.sleep(5.5)
         assert (in_endpoint.status, without_slot.status, pod.actor.slots.free) == (503, 503, 1)
+
+    in_pod(script, max_concurrent_requests=2)
+
+
+def test_with_lenders_requests_ahead_of_the_hold_queue_get_503_only_behind_a_stuck_one() -> None:
+    async def script(pod: Pod) -> None:
+        await pod.stream("stuck")
+        await advance(pod, 1, "stuck")
+        pod.actor.groups.borrowing.may_lend_new_requests = lambda: True
+        await crash(pod, "stuck", restarts=False)
+        await asyncio.sleep(6)
+        in_endpoint, without_slot = await pod.stream(""), await pod.stream("third")
+        await asyncio.sleep(SIBLING_WAIT_S / 2)
+        assert without_slot.status == 503 and not in_endpoint.sent
+        await asyncio.sleep(SIBLING_WAIT_S)
+        assert in_endpoint.status == 503
+
+        pod.actor.abort(pod.actor.make_abort(rid="stuck"))
+        in_endpoint = await pod.stream("")
+        await asyncio.sleep(30)
+        assert not in_endpoint.sent
 
     in_pod(script, max_concurrent_requests=2)
 
