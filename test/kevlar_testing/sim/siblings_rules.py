@@ -1,0 +1,231 @@
+"""One small scenario for each rule against cascades (`sglang_kevlar/siblings/README.md`), in `siblings_fleet`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from kevlar_testing.sim.controllers_replica import LoadFault, Poison
+from kevlar_testing.sim.load_scheduler import Engine
+from kevlar_testing.sim.siblings_fleet import REACTION_S, ClientRequest, Fleet
+from kevlar_testing.sim.siblings_pod import PASS_S, Pod
+from kevlar_testing.sim.siblings_replica import is_lent
+from sglang_kevlar.core.batch_sizes import BatchSize
+from sglang_kevlar.core.fleet import GIVE_BACK_AFTER_S
+
+SMALL_POOL = Engine(places=8, pool_tokens=10_000)
+
+
+async def _start(fleet: Fleet, pods: int, restart_s: float = 12.0) -> list[Pod]:
+    fleet.restart_s = restart_s
+    return await fleet.start(pods)
+
+
+async def _streams(
+    fleet: Fleet, pods: list[Pod], count: int, prompt: int = 32, tokens: int = 60
+) -> list[ClientRequest]:
+    """So many begin on each of the pods, one after the other."""
+    requests = []
+    for _ in range(count):
+        for pod in pods:
+            requests.append(fleet.new_request(tokens, prompt))
+            fleet.send(requests[-1], pod)
+        await fleet.until(lambda: all(each.has_token for each in requests), "the streams begin")
+    await asyncio.sleep(2 * PASS_S)
+    return requests
+
+
+# ---- what a lender takes
+
+
+async def two_borrowers_want_the_last_places(fleet: Fleet) -> None:
+    *borrowers, lender = pods = await _start(fleet, 3)
+    await _streams(fleet, pods, 4)
+    await asyncio.sleep(REACTION_S)
+    for pod in borrowers:
+        pod.kill_rank()
+    await asyncio.sleep(REACTION_S)
+    assert sum(map(is_lent, lender.replica.running)) == 4
+    assert not lender.replica.queue, "lent requests wait in a lender's queue"
+
+
+async def own_request_waits_for_a_long_prefill(fleet: Fleet) -> None:
+    borrower, lender = await _start(fleet, 2)
+    await _streams(fleet, [borrower], 2)
+    for prompt in (24_000, 32):
+        fleet.send(fleet.new_request(4, prompt), lender)
+    await asyncio.sleep(REACTION_S)
+    borrower.kill_rank()
+    await asyncio.sleep(REACTION_S)
+    assert not fleet.loans, "a lent request passes one of the lender's own"
+
+
+async def long_stream_waits_for_kv(fleet: Fleet) -> None:
+    """Short new requests of another borrower would fit."""
+    fleet.engine = SMALL_POOL
+    first, second, lender = await _start(fleet, 3, restart_s=20)
+    (stream, _) = await _streams(fleet, [first, lender], 1, prompt=6000, tokens=30)
+    first.kill_rank()
+    second.kill_rank()
+    await asyncio.sleep(REACTION_S)
+    for _ in range(8):
+        fleet.send(fleet.new_request(4, 32), second)
+        await asyncio.sleep(1)
+    assert fleet.loans[0] is stream, "a new request is lent while a stream waits"
+    assert len(fleet.loans) > 1
+
+
+# ---- crashes from load
+
+
+def _plant(pods: list[Pod], largest: BatchSize, is_out_of_memory: bool) -> None:
+    for pod in pods:
+        pod.load_fault = LoadFault(largest, is_out_of_memory)
+
+
+async def _check_load_crashes(pods: list[Pod], expected: int) -> None:
+    await asyncio.sleep(2 * REACTION_S)
+    assert sum(pod.load_crashes for pod in pods) == expected, "load crashes one pod after the other"
+    for pod in pods:
+        pod.load_fault = None
+
+
+async def long_prompts_run_out_of_memory(fleet: Fleet, is_borrower_killed: bool = False) -> None:
+    """They all come to one pod. The first one crashes that pod, or else a lender."""
+    pods = await _start(fleet, 4)
+    _plant(pods, BatchSize(prefill_tokens=768), is_out_of_memory=True)
+    if is_borrower_killed:
+        pods[0].kill_rank()
+    for _ in range(3):
+        fleet.send(fleet.new_request(4, 1000), pods[0])
+        await asyncio.sleep(1)
+    await _check_load_crashes(pods, 1)
+
+
+async def streams_would_make_the_same_prefill(fleet: Fleet) -> None:
+    pods = await _start(fleet, 2)
+    _plant(pods, BatchSize(prefill_tokens=768), is_out_of_memory=True)
+    streams = await _streams(fleet, pods[:1], 4, prompt=320)
+    fleet.send(fleet.new_request(4, 1000), pods[0])
+    await _check_load_crashes(pods, 1)
+    assert {*fleet.loans} == {*streams}
+
+
+async def streams_would_make_the_same_decode_step(fleet: Fleet, borrowers: int = 1, on_lender: int = 4) -> None:
+    """Nothing but the size of the batch points at load."""
+    fleet.engine = Engine(places=16)
+    lender, *crashing = pods = await _start(fleet, 1 + borrowers)
+    _plant(pods, BatchSize(requests=10), is_out_of_memory=False)
+    await _streams(fleet, [lender], on_lender)
+    await _streams(fleet, crashing, 10)
+    for pod in crashing:
+        fleet.send(fleet.new_request(20, 32), pod)
+    await _check_load_crashes(pods, borrowers)
+    assert fleet.loans
+
+
+# ---- suspects
+
+
+async def _crash_twice_alone(fleet: Fleet, home: Pod, other: Pod) -> ClientRequest:
+    """The other pod is paused meanwhile. A bystander keeps the poison request from being convicted yet."""
+    pause = fleet.spawn(other.pause(fleet.restart_s + 8))
+    await _streams(fleet, [home], 1)
+    poison = fleet.send_poison(Poison("aborts", 1, survives=8), home)
+    await fleet.until(lambda: len(poison.victims) == 2, "the second crash")
+    assert not pause.done()
+    await pause
+    return poison
+
+
+async def suspect_needs_a_trial(fleet: Fleet) -> None:
+    home, other = await _start(fleet, 2)
+    poison = await _crash_twice_alone(fleet, home, other)
+    await fleet.until(lambda: poison.error, "the poison request is refused")
+    assert {*poison.victims} == {home}, "a suspect of two crashes is lent"
+
+
+async def lender_tries_a_suspect(fleet: Fleet) -> None:
+    lender, borrower = await _start(fleet, 2)
+    poison = await _crash_twice_alone(fleet, lender, borrower)
+    await _streams(fleet, [borrower], 2, tokens=100)
+    borrower.restart_s = lambda: 2 * fleet.restart_s
+    borrower.kill_rank()
+    await fleet.until(lambda: len(poison.victims) == 3, "the trial fails")
+    assert not fleet.coverage["lent beside a poison request"], "a trial takes lent requests down"
+
+
+async def poison_comes_to_a_borrower(
+    fleet: Fleet, how: str = "aborts", copies: int = 1, meanwhile: Callable[[Fleet, Pod], object] | None = None
+) -> None:
+    """``meanwhile`` happens to the lender that the request has hung, before that is declared lost."""
+    borrower, *_ = await _start(fleet, 3, restart_s=24)
+    borrower.kill_rank()
+    await asyncio.sleep(GIVE_BACK_AFTER_S)
+    poison = fleet.send_poison(Poison(how, None), borrower, copies=copies)
+    await fleet.until(lambda: poison.victims, "a lender fails")
+    if meanwhile is not None:
+        lender = poison.victims[0]
+        await fleet.until(lambda: lender.known[0].lifecycle.is_stalled, "the lender notices the stall")
+        await asyncio.sleep(2 * PASS_S)
+        meanwhile(fleet, lender)
+    await fleet.until(lambda: borrower in poison.victims, "the request is tried at home")
+    fleet.leave(poison)
+
+
+async def new_version_crashes(fleet: Fleet) -> None:
+    """In each decode step, and so in its warm-up. It has the flags of the old one."""
+    await _start(fleet, 2, restart_s=5)
+    new = fleet.add_pod(is_broken=True)
+    for _ in range(6 * int(fleet.restart_s)):
+        assert not new.is_ready, "a version that crashes becomes ready"
+        await asyncio.sleep(1)
+
+
+# ---- nothing circles
+
+
+async def lender_returns_everything(fleet: Fleet) -> None:
+    """For a reason that its offer does not show, as with an adapter that has no slot."""
+    borrower, lender = await _start(fleet, 2, restart_s=30)
+    lender.siblings.lender._fits = lambda *_: False
+    (stream,) = await _streams(fleet, [borrower], 1, tokens=10)
+    borrower.kill_rank()
+    await fleet.until(lambda: stream.error == "", "the stream ends at home")
+
+
+async def open_ended_stream_needs_more_kv_than_is_spare(fleet: Fleet) -> None:
+    fleet.engine = SMALL_POOL
+    borrower, lender = await _start(fleet, 2)
+    await _streams(fleet, [lender], 1, prompt=7000, tokens=30)
+    fleet.send(stream := fleet.new_request(30, 32, limit=None), borrower)
+    await asyncio.sleep(REACTION_S)
+    borrower.kill_rank()
+    await fleet.until(lambda: fleet.loans, "the stream is lent once it fits")
+    assert stream.loans == 1, "a request is sent to a lender that is known to lack KV for it"
+
+
+async def links_break_under_a_stream(fleet: Fleet) -> None:
+    """Its own replica is killed as often as --max-redirects allows, so it would not fail without siblings."""
+    borrower, *_ = await _start(fleet, 3, restart_s=30)
+    (stream,) = await _streams(fleet, [borrower], 1, tokens=40)
+    borrower.kill_rank()
+    for loans in (1, 2):
+        await fleet.until(lambda: len(fleet.loans) == loans, "the stream is lent")  # noqa: B023
+        fleet.network.cut_links_of(borrower)
+    await asyncio.sleep(borrower.args.lease + 2 * REACTION_S)
+    assert len(fleet.loans) == 2, "a request goes from one failed lender to the next"
+    borrower.restart_s = lambda: 1.0
+    for _ in range(borrower.args.max_redirects - 1):
+        await fleet.until(lambda: stream.error or (borrower.replica and borrower.replica.running), "it is at home")
+        borrower.kill_rank()
+    await fleet.until(lambda: stream.error is not None, "the stream ends")
+    assert not stream.error, "failures of lenders have used up a request's failovers"
+
+
+async def client_leaves(fleet: Fleet) -> None:
+    borrower, _ = await _start(fleet, 2)
+    (stream,) = await _streams(fleet, [borrower], 1, tokens=1000)
+    borrower.kill_rank()
+    await fleet.until(lambda: fleet.loans, "the stream is lent")
+    fleet.leave(stream)

@@ -1,0 +1,214 @@
+"""Fleets of pods with the real controllers, with and without siblings (`siblings_fleet`)."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Any
+
+import pytest
+
+from kevlar_testing.sim import siblings_rules as rules
+from kevlar_testing.sim import siblings_scenarios as scenarios
+from kevlar_testing.sim.siblings_fleet import NO_RETRIES, SMG, Fleet, Router, play_fleet
+from sglang_kevlar.core.batch_sizes import BatchSize
+from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.core.fleet import stays_as_suspect
+from sglang_kevlar.core.journal import Journal
+from sglang_kevlar.core.trials import SuspectTrials
+from sglang_kevlar.server.fleet import _GiveBack
+from sglang_kevlar.siblings import borrower, lender
+from sglang_kevlar.siblings.borrower import Borrower
+from sglang_kevlar.siblings.lender import Lender
+from sglang_kevlar.siblings.protocol import Cancel, Offer, Return
+from sglang_kevlar.siblings.server_plugin import SiblingsPlugin
+from sglang_kevlar.siblings.source import SiblingChannel, SiblingGroups
+
+pytestmark = pytest.mark.gate
+slow = pytest.mark.slow
+both_routers = pytest.mark.parametrize("router", [SMG, NO_RETRIES], ids=["smg", "no retries"])
+
+#: each with the size, the seed and the router that the gate tier runs
+SCENARIOS = {
+    scenarios.crashes: (6, 0, NO_RETRIES),
+    scenarios.crashes_near_capacity: (6, 0, SMG),
+    scenarios.crashes_from_load: (5, 3, SMG),
+    scenarios.rollout: (4, 1, NO_RETRIES),
+    scenarios.poison_requests: (5, 1, SMG),
+}
+each_scenario = pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
+
+
+def check_is_never_worse(scenario: scenarios.Sized, size: int, seed: int, router: Router) -> int:
+    """Returns how often a request was lent."""
+    ours, alone = scenarios.compare(scenario, size, seed, router)
+    assert ours.requests == alone.requests
+    assert ours.failed <= alone.failed, "more requests fail than without siblings"
+    assert ours.failed + ours.stalled <= alone.failed + alone.stalled, "more would fail if clients had timeouts"
+    for with_siblings, without in zip(ours.poisoned_pods, alone.poisoned_pods, strict=True):
+        assert with_siblings <= without + 1, "a poison request takes down more than one further pod"
+    return ours.coverage["lent"]
+
+
+@each_scenario
+def test_no_more_requests_fail_in_a_small_fleet_than_without_siblings(scenario: scenarios.Sized) -> None:
+    assert check_is_never_worse(scenario, *SCENARIOS[scenario])
+
+
+@slow
+@pytest.mark.timeout(1800)
+@both_routers
+@each_scenario
+def test_no_more_requests_fail_among_100_pods_than_without_siblings(scenario: scenarios.Sized, router: Router) -> None:
+    assert check_is_never_worse(scenario, 100, 3 if router is SMG else 0, router)
+
+
+@slow
+@pytest.mark.timeout(1800)
+@both_routers
+@each_scenario
+def test_no_more_requests_fail_with_further_seeds(scenario: scenarios.Sized, router: Router) -> None:
+    assert sum(check_is_never_worse(scenario, 12, seed, router) for seed in range(4))
+
+
+@pytest.mark.parametrize("size", [6, pytest.param(100, marks=slow)])
+def test_nothing_is_lent_while_nothing_fails(size: int) -> None:
+    result = play_fleet(partial(scenarios.calm, size=size))
+    assert not result.failed and not result.coverage["lent"]
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("size", "seeds"), [(8, 1), pytest.param(8, 60, marks=slow), pytest.param(100, 1, marks=slow)], ids=str
+)
+def test_the_invariants_hold_whatever_happens_to_borrowers_and_lenders(size: int, seeds: int) -> None:
+    for seed in range(seeds):
+        play_fleet(partial(scenarios.mixed_faults, size=size), seed, NO_RETRIES if seed % 2 else SMG)
+
+
+# ---- each rule has a scenario, which catches its broken variant
+
+
+def returning(value: Any) -> Any:
+    return lambda *_: value
+
+
+def ignoring_offers(source: SiblingGroups, sibling: Any, disconnect: Any, real: Any = SiblingGroups.on_disconnected):
+    sibling.offer = Offer()
+    real(source, sibling, disconnect)
+
+
+def ignoring_cancels(self: Lender, client: Any, message: Any, real: Any = Lender.on_client_message) -> None:
+    if not isinstance(message, Cancel):
+        real(self, client, message)
+
+
+def counting_all(journal: Journal, group: int, epoch: int, counted: bool, real: Any = Journal.fence) -> Any:
+    return real(journal, group, epoch, True)
+
+
+def only_own_suspects(self: _GiveBack, request: Any) -> bool:
+    return stays_as_suspect(self._dispatcher.judge.standing(request))
+
+
+LOAD, GOES_ON = "load crashes one pod after the other", "has gone on after it took a lender down"
+POISON = rules.poison_comes_to_a_borrower
+HANG = partial(POISON, how="hangs")
+NO_LIMIT = borrower, "_limit_after", returning(BatchSize())
+#: by rule: its scenario, what breaks the rule, and the violation that follows
+RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
+    "starts at once": (rules.two_borrowers_want_the_last_places, (Lender, "_fits", returning(True)), "lender's queue"),
+    "own requests first": (
+        rules.own_request_waits_for_a_long_prefill,
+        (Lender, "_takes_requests", returning(True)),
+        "passes one",
+    ),
+    "streams first": (rules.long_stream_waits_for_kv, (Lender, "_streams_wait", returning(False)), "a stream waits"),
+    "load on the borrower": (
+        rules.long_prompts_run_out_of_memory,
+        (Borrower, "_has_crashed_from_load", returning(False)),
+        LOAD,
+    ),
+    "load on a lender": (
+        partial(rules.long_prompts_run_out_of_memory, is_borrower_killed=True),
+        (lender, "is_from_load", returning(False)),
+        LOAD,
+    ),
+    "half the prefill": (rules.streams_would_make_the_same_prefill, NO_LIMIT, LOAD),
+    "half the decode step": (rules.streams_would_make_the_same_decode_step, NO_LIMIT, LOAD),
+    "half the decode step for all borrowers": (
+        partial(rules.streams_would_make_the_same_decode_step, borrowers=3, on_lender=0),
+        (lender, "_keeps_batch_limit", returning(True)),
+        LOAD,
+    ),
+    "a trial is at home": (rules.suspect_needs_a_trial, (Borrower, "stays_home", Borrower.is_suspect), "is lent"),
+    "no loan during a trial": (rules.lender_tries_a_suspect, (SuspectTrials, "is_trying", False), "a trial takes"),
+    "one lender at most": (POISON, (Borrower, "is_suspect", returning(False)), GOES_ON),
+    "not given back": (POISON, (_GiveBack, "_is_suspect", only_own_suspects), GOES_ON),
+    "a hung lender is drained": (
+        partial(HANG, meanwhile=lambda fleet, pod: fleet.spawn(pod.drain(1))),
+        (lender, "_stall_of", returning(None)),
+        GOES_ON,
+    ),
+    "a hung lender is cut off": (
+        partial(HANG, meanwhile=lambda fleet, pod: fleet.network.cut_links_of(pod)),
+        (SiblingGroups, "on_disconnected", ignoring_offers),
+        GOES_ON,
+    ),
+    "a call has one lender": (partial(POISON, copies=4), (Borrower, "_only_lender_for", returning(None)), GOES_ON),
+    "a call stays together": (partial(POISON, copies=12), (Borrower, "_note_suspect_calls", returning(None)), GOES_ON),
+    "a lent call is not given back": (partial(HANG, copies=12), (_GiveBack, "_on_siblings", returning(())), GOES_ON),
+    "warm-up": (rules.new_version_crashes, (SiblingsPlugin, "_why_not_borrow", returning("")), "becomes ready"),
+    "returns are bounded": (rules.lender_returns_everything, (borrower, "MAX_RETURNS", math.inf), "circles"),
+    "both count KV alike": (
+        rules.open_ended_stream_needs_more_kv_than_is_spare,
+        (borrower, "MAX_RESERVED_TOKENS", 0),
+        "known to lack KV",
+    ),
+    "lost lenders are bounded": (rules.links_break_under_a_stream, (borrower, "MAX_LOST_LENDERS", 9), "to the next"),
+    "lost lenders cost no failover": (rules.links_break_under_a_stream, (Journal, "fence", counting_all), "used up"),
+    "aborts reach the lender": (rules.client_leaves, (Lender, "on_client_message", ignoring_cancels), "left behind"),
+    "only without a replica": (
+        rules.client_leaves,
+        (ConnectedGroups, "is_borrowing", lambda groups: bool(groups.borrowed)),
+        "while its replica is healthy",
+    ),
+}
+
+
+def play_rule(rule: str) -> None:
+    scenario, _, _ = RULES[rule]
+    play_fleet(scenario, router=NO_RETRIES if rule.startswith(("load", "half")) else SMG)
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_a_rule_holds(rule: str) -> None:
+    play_rule(rule)
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_a_broken_rule_is_caught(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, variant, violation = RULES[rule]
+    monkeypatch.setattr(*variant)
+    with pytest.raises(AssertionError, match=violation):
+        play_rule(rule)
+
+
+def test_an_abort_ends_a_request_whose_return_has_just_arrived(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(fleet: Fleet) -> None:
+        home, other = await fleet.start(2)
+        other.siblings.lender._fits = returning(False)
+
+        def put(channel: SiblingChannel, message: Any, real: Any = SiblingChannel.put) -> bool:
+            is_taken = real(channel, message)
+            if isinstance(message, Return):
+                home.actor.abort(home.actor.make_abort(abort_all=True))
+            return is_taken
+
+        monkeypatch.setattr(SiblingChannel, "put", put)
+        home.kill_rank()
+        fleet.send(request := fleet.new_request(10, 32), home)
+        await fleet.until(lambda: request.error is not None, "the request ends")
+        assert (request.error, request.loans) == ("aborted", 1)
+
+    play_fleet(scenario)
