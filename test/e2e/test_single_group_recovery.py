@@ -15,7 +15,7 @@ from kevlar_testing.e2e.token_requests import CHECKS, flush, request, run_all, t
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
-from sglang_kevlar.runtime.processes.process import DUMP_STACKS
+from sglang_kevlar.runtime.monitor.stacks import DUMP_STACKS
 
 pytestmark = pytest.mark.gate
 
