@@ -97,6 +97,7 @@ class Updates:
         post(self._server, "/load_lora_adapter", lora_name="policy", lora_path=str(self._adapters[self.adapter]))
 
 
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("flags", "exceptions"), [((), 50), (TP_2, 12)], ids=["TP 1", "TP 2"])
 def test_exceptions_between_updates_and_loads_of_adapters_read_no_weights_and_change_no_response(
     serve, faults, models, other_weights, adapters, tmp_path, flags, exceptions

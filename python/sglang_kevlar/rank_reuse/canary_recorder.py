@@ -81,6 +81,7 @@ class CanaryRecorder:
             elif isinstance(message, self._weight_writers):
                 self._canary.references.clear()
                 self._is_cancelled = True
+                self._is_prompted = True  # SGLang holds requests and the end of a pause until memory resumes
                 self._failures = 0
 
     def after_messages(self, may_begin: bool) -> None:

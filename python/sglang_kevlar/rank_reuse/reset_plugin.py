@@ -78,6 +78,8 @@ class ResetPlugin(RankPlugin):
     def forget_scheduler(self) -> None:
         """The next epoch has a new scheduler."""
         self._scheduler: Any = None
+        #: the epoch's other plugins, which hold the scheduler too
+        self._others: Sequence[RankPlugin] = ()
         self._kept = KeptParts()
         #: None if the model cannot run one
         self._canary: Canary | None = None

@@ -17,7 +17,7 @@ class KeptChanges(msgspec.Struct, frozen=True):
     adapters: dict[str, str] = {}
     #: the ids of the adapters of --lora-paths that were unloaded
     unloaded: list[str] = []
-    #: whether the weight version was set without a weight update
+    #: whether the weight version was set after the last weight update
     has_version: bool = False
     #: the names of the trainers' process groups that the ranks are in
     process_groups: list[str] = []

@@ -60,6 +60,7 @@ class RankChanges:
                 if isinstance(message, (*WEIGHT_UPDATES, FetchWeightsReq)):
                     self._name = UNNAMED
                     self._has_failed = False
+                    self._has_version = False
 
     def _follow(self, name: WeightsName) -> None:
         """``name``: the frontend's; empty while it sends an update."""
