@@ -395,6 +395,13 @@ def test_a_simulated_gpu_resets_unless_the_failure_has_leaked_its_memory(serve, 
     assert faults.races == "" and faults.findings == [[]]
     faults.plant(IN_RESULT, damage="device memory")
     through(server, expected, "new_processes", "device_memory")
+    if reform == "on":  # a rank that may not reset frees its scheduler instead
+        before = ranks(server)
+        httpx.post(f"{server.url}/kevlar/features/reset/disable").raise_for_status()
+        assert_same([expected], [MARKED.run(server.url)])
+        server.kill(0, "detokenizer")
+        server.wait(lambda status: len(status["failovers"]) == 3, "the failure")
+        assert last_recovery(server) == ("reform", "feature") and ranks(server) == before
 
 
 # ---- a stuck scheduler
