@@ -15,6 +15,7 @@ from sglang_kevlar.core.batch_sizes import BatchSize
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.fleet import stays_as_suspect
 from sglang_kevlar.core.journal import Journal
+from sglang_kevlar.core.stall import QuietTime
 from sglang_kevlar.core.trials import SuspectTrials
 from sglang_kevlar.server.fleet import _GiveBack
 from sglang_kevlar.siblings import borrower, lender
@@ -158,6 +159,7 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     "a call has one lender": (partial(POISON, copies=4), (Borrower, "_only_lender_for", returning(None)), GOES_ON),
     "a call stays together": (partial(POISON, copies=12), (Borrower, "_note_suspect_calls", returning(None)), GOES_ON),
     "a lent call is not given back": (partial(HANG, copies=12), (_GiveBack, "_on_siblings", returning(())), GOES_ON),
+    "a quiet lender takes nothing": (rules.pods_pause_together, (QuietTime, "reported_s", returning(0)), "pauses too"),
     "warm-up": (rules.new_version_crashes, (SiblingsPlugin, "_why_not_borrow", returning("")), "becomes ready"),
     "returns are bounded": (rules.lender_returns_everything, (borrower, "MAX_RETURNS", math.inf), "circles"),
     "both count KV alike": (

@@ -257,6 +257,7 @@ class Borrower(Borrowing, RequestHooks):
             load.places = sibling.replica.places
             load.capacity_tokens = sibling.offer.tokens
             sibling.lifecycle.foreign_requests = sibling.offer.other_requests
+            sibling.lifecycle.watch.quiet.note(sibling.offer.quiet_s, clock.monotonic())
 
     def _aborted_by(self, abort: Any, lifecycle: GroupLifecycle) -> list[str]:
         journal = self._failover.journal

@@ -195,6 +195,7 @@ class Lender(RequestHooks):
             tokens=used_tokens + self._capacity(replica).spare_tokens if self._takes_requests(replica) else 0,
             takes_new_requests=not self._streams_wait(),
             is_stalled=replica.is_stalled or replica.held_up,
+            quiet_s=replica.watch.quiet.reported_s(clock.monotonic()),
             takes_kv=replica.features_off.isdisjoint(("kv-replication", "kv-promotion")),
         )
 
@@ -261,7 +262,11 @@ class Lender(RequestHooks):
     def _review(self, client: Client) -> None:
         self._choose_replica(client)
         now, replica = clock.monotonic(), client.replica
-        if replica is None or replica.is_over or now < client.offer_due_at:
+        if replica is None or replica.is_over:
+            return
+        # A borrower that pauses for the same reason is about to move its streams here.
+        is_urgent = client.offer is not None and replica.watch.quiet.reported_s(now) > client.offer.quiet_s
+        if now < client.offer_due_at and not is_urgent:
             return
         client.offer_due_at = now + (BORROWING_OFFER_INTERVAL_S if client.need.is_borrowing else OFFER_INTERVAL_S)
         if (offer := self._offer_for(client, replica)) != client.offer:

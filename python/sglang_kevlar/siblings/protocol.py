@@ -138,6 +138,8 @@ class Offer(msgspec.Struct, frozen=True, tag="offer"):
     #: False while streams wait for capacity
     takes_new_requests: bool = False
     is_stalled: bool = False
+    #: `QuietTime.reported_s` of the replica
+    quiet_s: Count = 0
     #: whether the replica's stores take KV
     takes_kv: bool = False
 

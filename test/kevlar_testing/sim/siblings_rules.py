@@ -173,6 +173,17 @@ async def poison_comes_to_a_borrower(
     fleet.leave(poison)
 
 
+async def pods_pause_together(fleet: Fleet) -> None:
+    """The second one has not stalled yet when the first one has."""
+    pods = await _start(fleet, 2)
+    streams = await _streams(fleet, pods, 2)
+    for pod in pods:
+        pod.stall(5)
+        await asyncio.sleep(0.5)
+    await fleet.until(lambda: all(each.error is not None for each in streams), "the streams end")
+    assert not fleet.loans, "a stream moves to a pod that pauses too"
+
+
 async def new_version_crashes(fleet: Fleet) -> None:
     """In each decode step, and so in its warm-up. It has the flags of the old one."""
     await _start(fleet, 2, restart_s=5)
