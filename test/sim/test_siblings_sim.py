@@ -127,7 +127,7 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     "streams first": (rules.long_stream_waits_for_kv, (Lender, "_streams_wait", returning(False)), "a stream waits"),
     "load on the borrower": (
         rules.long_prompts_run_out_of_memory,
-        (Borrower, "_has_crashed_from_load", returning(False)),
+        (Borrower, "_may_repeat_crash", returning(False)),
         LOAD,
     ),
     "load on a lender": (
@@ -140,6 +140,11 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     "half the decode step for all borrowers": (
         partial(rules.streams_would_make_the_same_decode_step, borrowers=3, on_lender=0),
         (lender, "_keeps_batch_limit", returning(True)),
+        LOAD,
+    ),
+    "half the decode step with own arrivals": (
+        rules.own_requests_come_on_top_of_the_loans,
+        (Lender, "_make_place_on", returning(None)),
         LOAD,
     ),
     "a trial is at home": (rules.suspect_needs_a_trial, (Borrower, "stays_home", Borrower.is_suspect), "is lent"),

@@ -4,7 +4,7 @@ Borrowing must not spread a failure. So these requests wait for their own replic
 
 * a suspect that needs a trial, and any request that was on a sibling when that failed without an explanation;
 * the other requests of such a request's call, which is why one call uses only one sibling at a time;
-* new requests after a crash from load, and streams that would give a lender a batch like the one that has failed;
+* after a crash from load, new requests except short ones, and streams that would form a like batch on a lender;
 * requests that lenders have returned or lost too often;
 * requests that a lender could not hand back, because they cannot resume.
 """
@@ -95,7 +95,7 @@ class Borrower(Borrowing, RequestHooks):
         if self.stays_home(request) or self._refusal():
             return
         is_stream = bool(request.delivered_tokens)
-        if not is_stream and (self._has_waiting_streams or self._has_crashed_from_load()):
+        if not is_stream and (self._has_waiting_streams or self._may_repeat_crash(request.entry.prompt_tokens)):
             return
         only = self._only_lender_for(request)
         for sibling in self._usable():
@@ -151,11 +151,12 @@ class Borrower(Borrowing, RequestHooks):
         """A request that fits no sibling must not hold up the smaller ones."""
         if self.stays_home(request):
             return None
-        return self._tokens_to_start(request).bit_length(), self._only_lender_for(request)
+        is_too_long = self._may_repeat_crash(request.entry.prompt_tokens)
+        return self._tokens_to_start(request).bit_length(), is_too_long, self._only_lender_for(request)
 
     def may_lend_new_requests(self) -> bool:
         has_lender = any(not sibling.offer.is_stalled for sibling in self._usable())
-        return has_lender and not self._refusal() and not self._has_crashed_from_load()
+        return has_lender and not self._refusal() and not self._may_repeat_crash(prompt_tokens=1)
 
     def kv_holder(self, own: Channel) -> Channel | None:
         return self._kv_holder(own)
@@ -178,8 +179,18 @@ class Borrower(Borrowing, RequestHooks):
         lender = self._lender_of.get(call)
         return None if lender is None or lender.closed else lender
 
-    def _has_crashed_from_load(self) -> bool:
-        return any(is_from_load(incident, self._failover) for incident in self._incidents.values())
+    def _may_repeat_crash(self, prompt_tokens: int) -> bool:
+        """Whether a new request is kept from lenders after a crash from load.
+
+        After a failed prefill, a short prompt is not. A router sends more to a server whose streams have ended on
+        siblings, so more requests would be given back than without them.
+        """
+        for incident in self._incidents.values():
+            if is_from_load(incident, self._failover):
+                limit = _limit_after(incident, self._failover)
+                if limit.requests or prompt_tokens > limit.prefill_tokens:
+                    return True
+        return False
 
     # ---- what happens ----------------------------------------------------------------------------------------------
 

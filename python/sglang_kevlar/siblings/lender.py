@@ -321,6 +321,17 @@ class Lender(RequestHooks):
     def on_dispatch(self, request: InFlight, message: Any) -> None:
         if self._loans and request.tried_until == math.inf:
             self.review()  # ahead of the suspect, which may crash the replica
+        if self._loans and not request.is_lent:
+            self._make_place_on(request.attempt.group)
+
+    def _make_place_on(self, group: int) -> None:
+        """Under a borrower's batch limit, a loan yields to each own arrival. A router does not see the loans, and so
+        keeps sending."""
+        for client in self.clients:
+            is_there = bool(client.requests) and client.replica is not None and client.replica.group == group
+            if is_there and 0 < client.need.max_requests < self._groups.router.load_of(group).all_requests:
+                self.hand_back(min(client.requests.values(), key=lambda each: each.entry.context_tokens))
+                return
 
     def on_groups_changed(self) -> None:
         self.review()

@@ -107,8 +107,10 @@ async def streams_would_make_the_same_prefill(fleet: Fleet) -> None:
     _plant(pods, BatchSize(prefill_tokens=768), is_out_of_memory=True)
     streams = await _streams(fleet, pods[:1], 4, prompt=320)
     fleet.send(fleet.new_request(4, 1000), pods[0])
+    await asyncio.sleep(REACTION_S)
+    fleet.send(short := fleet.new_request(4, 32), pods[0])
     await _check_load_crashes(pods, 1)
-    assert {*fleet.loans} == {*streams}
+    assert {*fleet.loans} == {*streams, short}
 
 
 async def streams_would_make_the_same_decode_step(fleet: Fleet, borrowers: int = 1, on_lender: int = 4) -> None:
@@ -122,6 +124,15 @@ async def streams_would_make_the_same_decode_step(fleet: Fleet, borrowers: int =
         fleet.send(fleet.new_request(20, 32), pod)
     await _check_load_crashes(pods, borrowers)
     assert fleet.loans
+
+
+async def own_requests_come_on_top_of_the_loans(fleet: Fleet) -> None:
+    await streams_would_make_the_same_decode_step(fleet, on_lender=0)
+    lender = fleet.pods[0]
+    _plant([lender], BatchSize(requests=10), is_out_of_memory=False)
+    for _ in range(8):
+        fleet.send(fleet.new_request(20, 32), lender)
+    await _check_load_crashes([lender], 0)
 
 
 # ---- suspects
