@@ -119,7 +119,8 @@ class ClientResponse:
             self.on_congestion()
 
     def _stop_direct_writes(self) -> None:
-        self._downstream.note_sent(self._last_direct.partition(b"\r\n")[2].removesuffix(b"\r\n"))
+        if self._last_direct:
+            self._downstream.note_sent(self._last_direct.partition(b"\r\n")[2].removesuffix(b"\r\n"))
         self._transport, self._last_direct = None, b""
 
     # ---- for the request's ASGI task -----------------------------------------------------------------------------

@@ -12,12 +12,16 @@ _FIELDS = ("max_completion_tokens", "max_tokens", "max_output_tokens", "max_new_
 def _limits_in(request: Any) -> Iterator[tuple[Any, str]]:
     for fields in (request.get("sampling_params"), request.get("options"), request):
         for each in fields if isinstance(fields, list) else [fields]:  # a batch may have a limit for each prompt
-            if isinstance(each, Mapping):
-                yield from ((each, name) for name in _FIELDS if isinstance(each.get(name), int) and each[name] > 0)
+            if each is not None and isinstance(each, Mapping):
+                for name in _FIELDS:
+                    if name in each and isinstance(each[name], int) and each[name] > 0:
+                        yield each, name
 
 
 def output_limit(request: Mapping[str, Any]) -> int | None:
-    return next((fields[name] for fields, name in _limits_in(request)), None)
+    for fields, name in _limits_in(request):
+        return fields[name]
+    return None
 
 
 def lower_output_limit(request: dict[str, Any], tokens: int) -> None:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, TypeAlias, cast
 
 from sglang_kevlar.core.group_lifecycle import WorkerType
@@ -61,7 +62,7 @@ class ServerFacts:
     def is_before_1_0(self) -> bool:
         return self.version.startswith("0.")
 
-    @property
+    @cached_property
     def limits(self) -> GroupLimits:
         return GroupLimits.reported_in(self.info)
 
