@@ -248,9 +248,13 @@ class DynamoCommands:
 SCRIPTS = ("kill_busiest.py", "wait_whole.py")
 
 
-def run_suite(url: str, target: list[str], results: Path, options: list[str]) -> None:
-    """``target``: the arguments that the fault and recover commands need besides the URL."""
+def run_suite(url: str, target: list[str], results: Path, options: list[str], hold_file: Path | None = None) -> None:
+    """``target``: the arguments that the fault and recover commands need besides the URL. ``hold_file`` exists from
+    each fault until its requests have ended."""
     fault, recover = (shlex.join([sys.executable, str(HERE / script), *target]) for script in SCRIPTS)
+    if hold_file is not None:
+        fault = f"touch {shlex.quote(str(hold_file))} && {fault}"
+        recover = f"rm -f {shlex.quote(str(hold_file))} && {recover}"
     suite = [sys.executable, str(HERE / "run.py"), "--url", url, "--fault", fault, "--recover", recover]
     subprocess.run([*suite, "--together", "8", "--json", str(results), *options], check=False)
 

@@ -33,6 +33,19 @@ def test_every_feature_resumes(models: Path, tmp_path: Path, system: str, also_g
     assert len(results) > 40
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", ["sibling", "sibling-no-key", "sibling-images"])
+def test_every_feature_resumes_on_a_sibling(models: Path, tmp_path: Path, name: str) -> None:
+    command = [sys.executable, str(HERE / "families.py"), "--siblings", "--run", name]
+    subprocess.run([*command, "--models", str(models), "--out", str(tmp_path)], check=True)
+    results = json.loads((tmp_path / f"{name}.json").read_text())
+    inexact = [(result["feature"], result["verdict"]) for result in results if result["verdict"] != Verdict.EXACT]
+    assert inexact == [("sampled without a seed", Verdict.KEPT)]
+    failovers = json.loads((tmp_path / name / "failovers.json").read_text())
+    assert sum(sum(record.get("borrowed", {}).values()) for record in failovers) >= len(results) > 40
+
+
 #: Relay mode resumes these only by a plain replay, so it may end them with an error.
 NEED_REPEATABLE_OUTPUT = {
     ("/generate", "regex"),
