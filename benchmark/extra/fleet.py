@@ -1,11 +1,15 @@
 #!/usr/bin/env python3
-"""One of two pods loses its rank, and cannot reload for a while. What do clients see, with SGLang's pods and with ours?
+"""One pod loses its rank, and cannot reload for a while. What do clients see, with SGLang's pods and with ours?
 
-    python benchmark/extra/fleet.py [--quick] [--routers smg ours] [--faults kill crash] [--outage 90]
+    python benchmark/extra/fleet.py [--quick] [--routers smg ours siblings] [--faults kill crash] [--outage 90]
 
-Two SGLang servers stand behind one smg, and two of ours with --fleet on behind another. In a second run, two of ours
-stand behind SGLang-Kevlar's router, once in each mode. The two routers of a run get the same requests at the same time,
-and no client retries. The engines are paced. It needs smg in $KEVLAR_ROUTERS, or in .venv/routers.
+smg: two SGLang servers stand behind one smg, and two of ours with --fleet on behind another.
+ours: two of ours stand behind SGLang-Kevlar's router, once in each mode.
+siblings: three SGLang servers, and three of ours with --siblings and a cluster key, stand behind smg and behind
+HAProxy, beside one server with two local replicas. Each replica also runs two streams with long contexts.
+
+The routers of a run get the same requests at the same time, and no client retries. The engines are paced. It needs
+haproxy, and smg in $KEVLAR_ROUTERS or in .venv/routers.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,17 +32,32 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "test"))
 
 import report
 from kevlar_testing.conformance.client import Answer, ask
-from kevlar_testing.e2e.batch_faults import ILLEGAL_ACCESS
-from kevlar_testing.e2e.pods import MODEL_NAME, KevlarPod, Pod, SglangPod, other_router, running_pods
+from kevlar_testing.e2e.pods import (
+    MODEL_NAME,
+    KevlarPod,
+    Pod,
+    SglangPod,
+    other_router,
+    plain_haproxy,
+    running_pods,
+    running_siblings,
+    wait_for_kv_holder,
+)
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.e2e.token_requests import request, tokens, wait_linked
+from kevlar_testing.waiting import eventually
 from options import parse_with_quick
 from servers import exit_on_sigterm, make_model
 from sglang_cpu import pacing
+from sglang_kevlar.config import keys
 
 #: A decode step takes about 0.15 s, so that four ranks mostly sleep.
 PACE = {pacing.VARIABLE: "slowdown=4,load_s=0.1"}
 PATHS = ("/v1/chat/completions", "/v1/completions", "/generate")
 OUTPUT_TOKENS = 50
+#: A long stream outlasts the prefills of the others, and `LEAD_S`.
+LONG_PROMPT_TOKENS, LONG_OUTPUT_TOKENS = 4096, 300
+LONG_KIND = f"stream with {LONG_PROMPT_TOKENS:,} tokens of context"
 #: Seconds of load before the fault, and after the reload may begin.
 LEAD_S, TAIL_S = 12.0, 10.0
 #: A token that was computed before the fault may arrive this much later.
@@ -65,8 +84,7 @@ class Request:
     def text(self) -> str:
         return self.answer.choices[0].text
 
-    @property
-    def longest_wait_s(self) -> float:
+    def longest_wait_s(self, fault_at: float) -> float:
         """For the first event, between two events, or for a response that is not streamed."""
         times = [self.answer.started, *self.events_at, self.answer.ended]
         return max(after - before for before, after in itertools.pairwise(times))
@@ -77,13 +95,16 @@ class Request:
         has_begun = bool(self.events_at) and self.events_at[0] < fault_at + IN_TRANSIT_S
         return "stream that had begun" if has_begun else "other stream"
 
+    @property
+    def path(self) -> str:
+        return PATHS[self.number % len(PATHS)]
+
     def run(self, url: str) -> None:
-        path = PATHS[self.number % len(PATHS)]
-        ask(url, path, self._body(path), CLIENT_TIMEOUT_S, self._on_event, self.answer)
+        ask(url, self.path, self._body(), CLIENT_TIMEOUT_S, self._on_event, self.answer)
 
     def has_changed(self, url: str) -> bool:
         """Whether the request gets another text now, without a fault."""
-        again = Request(self.number)
+        again = type(self)(self.number)
         again.run(url)
         if again.text != self.text:
             print(f"request {self.number}: {self.answer.approximate or 'not marked as approximate'}", file=sys.stderr)
@@ -92,7 +113,8 @@ class Request:
     def _on_event(self, _: int) -> None:
         self.events_at.append(time.monotonic())
 
-    def _body(self, path: str) -> dict[str, Any]:
+    def _body(self) -> dict[str, Any]:
+        path = self.path
         prompt = f"{self.number * 7919 % 1000} is the number of this request. def main("
         body = {"model": MODEL_NAME, "stream": self.is_streamed}
         sampling = {"temperature": 0, "ignore_eos": True}
@@ -102,31 +124,31 @@ class Request:
         return body | asked | sampling | {"max_tokens": OUTPUT_TOKENS}
 
 
+class LongStream(Request):
+    path = "/generate"
+
+    def longest_wait_s(self, fault_at: float) -> float:
+        """Between two events, from the fault on. Earlier the stream has waited for the prefills of the others."""
+        return max(after - before for before, after in itertools.pairwise(self.events_at) if after > fault_at)
+
+    def kind(self, fault_at: float) -> str:
+        return LONG_KIND
+
+    def _body(self) -> dict[str, Any]:
+        return request(tokens(LONG_PROMPT_TOKENS, self.number), LONG_OUTPUT_TOKENS, model=MODEL_NAME).body
+
+
 class Deployment(NamedTuple):
     #: URLs, by the name in the table
     routers: dict[str, str]
     #: the pods that get the fault
     victims: list[Pod]
+    #: how many `LongStream` each router gets
+    long_streams: Mapping[str, int] = {}
 
 
-def kill(victims: Sequence[Pod]) -> None:
-    for pod in victims:
-        pod.kill_rank()
-
-
-def crash(victims: Sequence[Pod]) -> None:
-    """The next forward pass raises an error after which the GPU is unusable in that process."""
-    before = {pod: pod.faults.crashes for pod in victims}
-    for pod in victims:
-        pod.faults.plant(ILLEGAL_ACCESS, context=0)
-    while before:
-        time.sleep(0.01)
-        for pod in [pod for pod, crashes in before.items() if pod.faults.crashes > crashes]:
-            pod.faults.plant()
-            del before[pod]
-
-
-FAULTS: dict[str, Callable[[Sequence[Pod]], None]] = {"kill": kill, "crash": crash}
+#: A crash is an error in a forward pass, after which the GPU is unusable in that process.
+FAULTS: dict[str, Callable[[Pod], None]] = {"kill": lambda pod: pod.kill_rank(), "crash": lambda pod: pod.crash_rank()}
 
 
 class Load(threading.Thread):
@@ -139,12 +161,23 @@ class Load(threading.Thread):
         self._clients: list[threading.Thread] = []
         self.requests: dict[str, list[Request]] = {name: [] for name in routers}
 
+    def begin_long_streams(self, counts: Mapping[str, int]) -> None:
+        """Returns when each has a token."""
+        numbers = itertools.count()
+        for name, count in counts.items():
+            for _ in range(count):
+                self._send(name, LongStream(next(numbers)))
+        eventually(lambda: all(each.events_at for sent in self.requests.values() for each in sent), CLIENT_TIMEOUT_S)
+
+    def _send(self, name: str, sent: Request) -> None:
+        self.requests[name].append(sent)
+        self._clients.append(threading.Thread(target=sent.run, args=(self._routers[name],), daemon=True))
+        self._clients[-1].start()
+
     def run(self) -> None:
         for number in itertools.count():
-            for name, url in self._routers.items():
-                self.requests[name].append(request := Request(number))
-                self._clients.append(threading.Thread(target=request.run, args=(url,), daemon=True))
-                self._clients[-1].start()
+            for name in self._routers:
+                self._send(name, Request(number))
             if self._ends.wait(self._interval_s):
                 return
 
@@ -173,18 +206,41 @@ def behind_ours(stack: contextlib.ExitStack, args: argparse.Namespace, folder: P
     return Deployment(routers, pods[:1])
 
 
-DEPLOYMENTS = {"smg": behind_smg, "ours": behind_ours}
+def with_siblings(stack: contextlib.ExitStack, args: argparse.Namespace, folder: Path) -> Deployment:
+    local = KevlarPod(args.model, folder / "local", env=PACE, groups=2)
+    stack.callback(local.stop)
+    env = {**PACE, keys.ENVIRONMENT: keys.generate()}
+    siblings = stack.enter_context(running_siblings(3, args.model, folder, env=env))
+    sglang = stack.enter_context(running_pods(SglangPod, 3, args.model, folder, env=PACE))
+    wait_linked(local.server)
+    for pod in siblings:
+        wait_for_kv_holder(pod.server)
+    routers = {}
+    for name, pods in (("SGLang", sglang), ("siblings", siblings)):
+        urls = [pod.url for pod in pods]
+        # By default smg sends all prompts of token ids to one pod, which may not be the victim.
+        smg = other_router("smg", urls, folder / f"smg-{name}", "--policy", "round_robin")
+        routers[f"{name}, smg"] = stack.enter_context(smg)
+        routers[f"{name}, HAProxy"] = stack.enter_context(plain_haproxy(urls))
+    long_streams = dict.fromkeys(routers, 3)
+    routers["two local replicas"], long_streams["two local replicas"] = local.url, 4
+    return Deployment(routers, [sglang[0], siblings[0], local], long_streams)
+
+
+DEPLOYMENTS = {"smg": behind_smg, "ours": behind_ours, "siblings": with_siblings}
 
 
 def measure(args: argparse.Namespace, deployment: Deployment, fault: str) -> list[list[object]]:
     load = Load(deployment.routers, args.interval)
+    load.begin_long_streams(deployment.long_streams)
     load.start()
     time.sleep(LEAD_S)
     with contextlib.ExitStack() as blocked:
         for pod in deployment.victims:
             blocked.enter_context(pod.faults.slow_restarts())
-        FAULTS[fault](deployment.victims)
         fault_at = time.monotonic()
+        for pod in deployment.victims:
+            FAULTS[fault](pod)
         while time.monotonic() < fault_at + args.outage:
             time.sleep(0.1)
             for pod in deployment.victims:
@@ -192,22 +248,30 @@ def measure(args: argparse.Namespace, deployment: Deployment, fault: str) -> lis
         assert all(pod.faults.restarts_waiting for pod in deployment.victims), "a reload was not blocked"
     time.sleep(TAIL_S)
     load.finish()
-    rows: list[list[object]] = []
-    for name, url in deployment.routers.items():
-        rows += [[fault, name, *row] for row in rows_of(load.requests[name], url, fault_at)]
-    return rows
+    for pod in deployment.victims:
+        pod.wait_ready()
+    with ThreadPoolExecutor(len(deployment.routers)) as threads:
+        tables = threads.map(
+            lambda name: rows_of(load.requests[name], deployment.routers[name], fault_at), load.requests
+        )
+        return [[fault, name, *row] for name, rows in zip(load.requests, tables, strict=True) for row in rows]
 
 
 def rows_of(requests: list[Request], url: str, fault_at: float) -> list[list[object]]:
+    requests = [each for each in requests if each.answer.ended > fault_at]
+    with ThreadPoolExecutor(64) as threads:
+        comparisons = threads.map(lambda each: not each.has_failed and each.has_changed(url), requests)
+        changed_kinds = [each.kind(fault_at) for each in itertools.compress(requests, comparisons)]
     rows: list[list[object]] = []
-    for kind in ("stream that had begun", "other stream", "not streamed"):
-        of_kind = [each for each in requests if each.answer.ended > fault_at and each.kind(fault_at) == kind]
+    for kind in (LONG_KIND, "stream that had begun", "other stream", "not streamed"):
+        of_kind = [each for each in requests if each.kind(fault_at) == kind]
+        if not of_kind:
+            continue
         complete = [each for each in of_kind if not each.has_failed]
-        with ThreadPoolExecutor() as threads:
-            in_flight = [each for each in complete if each.answer.started < fault_at]
-            changed = sum(threads.map(lambda each: each.has_changed(url), in_flight))
-        longest = f"{max(each.longest_wait_s for each in complete):.1f}" if complete else "-"
-        rows.append([kind, len(of_kind), len(of_kind) - len(complete), changed, longest])
+        changed = changed_kinds.count(kind)
+        longest = f"{max(each.longest_wait_s(fault_at) for each in complete):.2f}" if complete else "-"
+        recomputed = " ".join(str(each.answer.recomputed) for each in complete if each.answer.recomputed) or "-"
+        rows.append([kind, len(of_kind), len(of_kind) - len(complete), changed, longest, recomputed])
     return rows
 
 
@@ -218,7 +282,7 @@ def main() -> None:
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
     parser.add_argument("--outage", type=float, default=90.0, help="seconds for which the reload is blocked")
     parser.add_argument("--interval", type=float, default=1.0, help="seconds between two requests to each router")
-    parser.add_argument("--policy", default="cache_aware", help="of smg")
+    parser.add_argument("--policy", default="cache_aware", help="of smg, in the run with two pods")
     parser.add_argument("--logs", type=Path, help="keep the servers' logs in this folder")
     args = parse_with_quick(parser, routers=["smg"], faults=["kill"], outage=30.0, interval=2.0)
     args.model = args.model or make_model()
@@ -230,7 +294,7 @@ def main() -> None:
                 folder = Path(args.logs or temporary, f"{routers}-{fault}")
                 rows += measure(args, DEPLOYMENTS[routers](stack, args, folder), fault)
     print(report.describe(before))
-    head = ["fault", "pods, router", "request", "count", "failed", "changed", "longest wait, s"]
+    head = ["fault", "pods, router", "request", "count", "failed", "changed", "longest wait, s", "recomputed"]
     print(report.markdown(head, rows))
 
 
