@@ -233,6 +233,7 @@ def _examine_resets(findings: Path) -> None:
             return construct(scheduler, *args, **kwargs)
         parts, streams = parts_of(scheduler), _streams_of(scheduler)
         construct(scheduler, *args, **kwargs)
+        del scheduler._report_ready  # the rank sets it next
         new_streams = [name for name, stream in _streams_of(scheduler).items() if stream is not streams[name]]
         with findings.open("a") as file:
             print(json.dumps([*stale_parts(scheduler, parts), *new_streams]), file=file)
