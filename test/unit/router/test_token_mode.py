@@ -264,7 +264,7 @@ async def test_tokenizer_mismatch_enables_relay_mode(monkeypatch, text, chat, mo
 
     async def respond(asked: ReceivedRequest, write: Write) -> None:
         tokens = chat if b'"messages"' in asked.body else text
-        body = json.dumps(INFO if asked.path == "/server_info" else {"tokens": tokens}).encode()
+        body = json.dumps(INFO if asked.path.endswith("_info") else {"tokens": tokens}).encode()
         await write(head(len(body)) + body)
 
     monkeypatch.setattr(tokenizer_probe, "of_application", lambda app: tokenize_here)
@@ -283,7 +283,7 @@ async def test_tokenizer_probe_queries_the_worker():
             newer = copy.deepcopy(http_server.app.openapi())
             newer["components"]["schemas"]["CompletionRequest"]["properties"]["dreams"] = {}
             body = json.dumps(newer).encode()
-        if asked.path == "/server_info":
+        if asked.path in ("/server_info", "/model_info"):
             body = json.dumps(INFO).encode()
         await write(head(len(body)) + body)
 
