@@ -10,6 +10,7 @@ SGLang's load reports, which external workers send too, for `core.placement`.
 
 from __future__ import annotations
 
+import statistics
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -58,6 +59,8 @@ class PrefillTime:
     def __init__(self) -> None:
         #: seconds for a token at the start of a context; 0 until a prefill is measured
         self.token_s = 0.0
+        #: The median instead of the best case, for limits. Of two overlapping prefills, one may seem to take no time.
+        self.usual_token_s = 0.0
         #: the position at which attention costs as much as the rest of the model
         self.parity_tokens: float = DEFAULT_PARITY_TOKENS
         self._short: deque[_Sample] = deque(maxlen=SAMPLES)
@@ -78,6 +81,7 @@ class PrefillTime:
             least, most = DEFAULT_PARITY_TOKENS / PARITY_RANGE, DEFAULT_PARITY_TOKENS * PARITY_RANGE
             self.parity_tokens = min(most, max(least, short.token_s / slope - short.position)) if slope > 0 else most
         self.token_s = min(map(self._token_s_at_start, best))
+        self.usual_token_s = statistics.median_high(map(self._token_s_at_start, (*self._short, *self._long)))
 
     def on_load_reports(self, loads: Sequence[Any]) -> None:
         """``loads``: SGLang's report of each DP rank. They have no positions, so the attention of the group's usual

@@ -145,7 +145,8 @@ class StallRelief:
         tokens = prefill_tokens(demand, target, target.lifecycle.prompts.matched(demand.blocks))
         if not request.delivered_tokens and not request.entry.had_token:
             tokens = max(0.0, tokens - (demand.context_tokens - request.cached_tokens_on_group))
-        return tail_cost(tokens, demand.context_tokens) * target.speed.prefill_token_s
+        token_s = max(target.speed.prefill_token_s, target.lifecycle.prefill_time.usual_token_s)
+        return tail_cost(tokens, demand.context_tokens) * token_s
 
 
 def _would_queue(request: InFlight, target: GroupLoad) -> bool:

@@ -65,3 +65,10 @@ def test_a_chunk_that_overlaps_the_previous_one_is_timed_from_its_result() -> No
             times.on_result(now)
     predicted_s = predicted(times.prefill_time, Prefill.of([0], [100_000]))
     assert predicted_s == pytest.approx(pace.pass_s([(0, 100_000)]), rel=0.05)
+
+
+def test_a_prefill_that_seems_to_take_no_time_does_not_change_the_usual_time() -> None:
+    time = PrefillTime()
+    for seconds in (1.0, 0.01, 1.0):
+        time.on_prefill(Prefill(1000), seconds)
+    assert (time.token_s, time.usual_token_s) == pytest.approx((1e-5, 1e-3))

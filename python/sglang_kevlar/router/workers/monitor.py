@@ -253,7 +253,7 @@ class WorkerMonitor:
             has_media=any(rid in channel.prompt_tokens for rid in channel.with_media),
             is_shared=channel.lifecycle.foreign_requests > 0,
             is_probed=self.probe is not None and not self.probe.done(),
-            prefill_token_s=channel.lifecycle.prefill_time.token_s,
+            prefill_token_s=channel.lifecycle.prefill_time.usual_token_s,
             may_stall=not (is_unseen or self._says_unready or self._is_excused),
             has_requests=channel.running > 0,
         )

@@ -52,7 +52,7 @@ class WorkerLook(NamedTuple):
     is_shared: bool = False
     #: whether a probe waits for its token
     is_probed: bool = False
-    #: `PrefillTime.token_s`
+    #: `PrefillTime.usual_token_s`
     prefill_token_s: float = 0.0
     #: False if something else explains a silence that begins now, such as a pause
     may_stall: bool = True
