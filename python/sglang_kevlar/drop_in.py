@@ -84,8 +84,8 @@ class _Attempt:
 
     def __init__(self, given: SglangCommand) -> None:
         self._given = given
-        #: SGLang's flags, as far as they have been made canonical
-        self.flags = given.arguments
+        #: ``flags``: SGLang's, as far as they have been made canonical
+        self.is_dry_run, self.flags = cli.take_dry_run(given.arguments)
         self.status = 0
 
     def run(self) -> Obstacle | None:
@@ -112,7 +112,10 @@ class _Attempt:
         if obstacle := obstacle_in(self.flags):
             return obstacle
         _, on_one_node = cli.separate(self.flags, _NODE_FLAGS)
-        self.status = launcher.run(on_one_node, Internal(status_fd=status_fd))
+        if self.is_dry_run:
+            self.status = launch_server.run([*on_one_node, cli.DRY_RUN])
+        else:
+            self.status = launcher.run(on_one_node, Internal(status_fd=status_fd))
         return None
 
 
@@ -146,6 +149,9 @@ def run(original: Sequence[str]) -> int:
     if (obstacle := attempt.run()) is None:
         return attempt.status
     command.warn_of_no_failover("server", *obstacle)
+    if attempt.is_dry_run:
+        print("A dry run cannot tell whether SGLang's own server would start.", file=sys.stderr)
+        return 0
     _become_sglang(given, attempt.flags, environment)
 
 

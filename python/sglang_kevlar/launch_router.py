@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from sglang_kevlar.config import cli, command_help, flag_errors, given_flags
 from sglang_kevlar.config.flag_table import FLAGS
 from sglang_kevlar.config.installation import EXIT_CONFIG
+from sglang_kevlar.config.start_summary import summary
 from sglang_kevlar.install_engine import pins
 from sglang_kevlar.router import RouterArgs, launch_router, parse_router_args
 from sglang_kevlar.router.arguments import parsed
@@ -46,6 +47,7 @@ HELP = command_help.CommandHelp(
         "--chat-template FILE": "Token mode: a copy of the servers' template.",
         "--moved-answers exact": "End a response with an error if no other server can resume it exactly.",
         "--check": "Print how each given flag of sglang-router is handled, and exit.",
+        cli.DRY_RUN: "Check the flags, say what would start, and exit.",
     },
     example=["sglang-kevlar router --worker-urls http://a:30000 http://b:30000 --port 8000"],
     other_flags="the other flags, including those of sglang-router",
@@ -61,6 +63,7 @@ def run(argv: Sequence[str]) -> int:
     if command_help.is_requested(argv):
         HELP.print(argv, _print_all_flags)
         return 0
+    is_dry_run, argv = cli.take_dry_run(argv)
     if list(argv) == ["--check"]:
         print(report())
         return 0
@@ -84,6 +87,9 @@ def run(argv: Sequence[str]) -> int:
         return 0
     for line in surprises(translation):
         output.log(line)
+    if is_dry_run:
+        _dry_run(flags, why_relayed)
+        return 0
     if why_relayed and "--version" not in given:
         return _run_standalone(flags, why_relayed)
     from sglang_kevlar.features import launcher
@@ -96,6 +102,7 @@ def _print_all_flags() -> None:
     group = parser.add_argument_group(cli.GROUP_TITLE, "Flags for both relay mode and token mode.")
     names = [name for name, flag in FLAGS.items() if flag.relay_mode and cli.option(name) not in _SERVER_FLAGS]
     cli.add_settings(group, names)
+    cli.add_dry_run(group)
     print(parser.format_help())
     print(f"sglang-router\n{report()}\n")
     print(f"The flags of `{cli.PROG} --help-all` apply too, unless they concern worker groups.")
@@ -116,6 +123,20 @@ def _check(flags: Sequence[str], why_relayed: str) -> None:
     if (own := pins.installed_version()) is not None:
         for line in release.check(own, kevlar, given_flags.value(upstream_flags, "--api-key")):
             print(line)
+
+
+def _dry_run(flags: Sequence[str], why_relayed: str) -> None:
+    """Exit with a message if the router would certainly not start."""
+    from sglang_kevlar.router.workers import tls
+
+    kevlar, _ = cli.split_args(flags, given_flags.in_file(flags))
+    if problem := tls.problem(kevlar):
+        cli.refuse(problem)
+    tls.use(kevlar)
+    _check(flags, why_relayed)
+    mode = f"relay mode ({why_relayed})" if why_relayed else "token mode"
+    print(f"This command starts, in {mode}, {summary(kevlar, [], None)}.", file=sys.stderr)
+    print("A dry run cannot tell whether the router will find its workers, and can serve their model.", file=sys.stderr)
 
 
 def _run_standalone(flags: Sequence[str], why_relayed: str) -> int:

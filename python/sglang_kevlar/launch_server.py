@@ -59,10 +59,15 @@ def run(argv: Sequence[str]) -> int:
     from sglang_kevlar.config import cli, command_help, given_flags
     from sglang_kevlar.features import launcher
 
+    is_dry_run, argv = cli.take_dry_run(argv)
     others = given_flags.given(argv) & {"--listen", "--worker-urls", "--stock"}
     if given_flags.value(argv, "--worker-groups") == "0" and not others and not command_help.is_requested(argv):
         why = "nothing would serve (sglang_kevlar.launch_router waits for workers to register)"
         cli.refuse(f"argument --worker-groups: 0 needs --listen or --worker-urls: {why}")
+    if is_dry_run:
+        from sglang_kevlar.features import dry_run
+
+        return dry_run.of_server(argv)
     return launcher.run(argv)
 
 

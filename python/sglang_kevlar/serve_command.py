@@ -58,26 +58,18 @@ def _with_cookbook(flags: list[str]) -> list[str]:
     return launch_flags(arguments)
 
 
-def _print_outlook(flags: list[str]) -> None:
-    """To standard error, because standard output is a command."""
-    if not engine_required.problem():
-        from sglang_kevlar.features.dry_run import outlook
-
-        for line in outlook(flags):
-            print(f"{line}.", file=sys.stderr)
-
-
 def run(argv: Sequence[str]) -> int:
     """Serve until shutdown. Returns the exit status."""
     signals.exit_on_signal()  # this comes before the other imports, which take a while
     from sglang_kevlar import demo, launch_server
 
-    given = [token for token in argv if token != "--dry-run"]
+    is_dry_run, given = cli.take_dry_run(argv)
     flags = flags_or_cookbook(given)
-    if len(given) < len(argv):
+    if is_dry_run:
         print(shlex.join(["sglang-kevlar", "serve", *flags]), flush=True)
-        _print_outlook(flags)
-        return 0
+        if "--demo" in flags:  # a dry run downloads no weights
+            flags = [*demo.BUILT_IN, *(flag for flag in flags if flag != "--demo")]
+        return launch_server.run([*flags, cli.DRY_RUN])
     if "--demo" in flags:
         flags.remove("--demo")
         if "--version" not in flags and not command_help.is_requested(flags):

@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import version
+from typing import NamedTuple
 
 import msgspec
 import zmq
@@ -28,7 +29,7 @@ from sglang_kevlar.cluster.protocol import (
 )
 from sglang_kevlar.config import flag_errors, given_flags, keys
 from sglang_kevlar.config.addresses import MAX_FRONTENDS
-from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs
+from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs, KevlarArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.backoff import Backoff
 from sglang_kevlar.runtime.launcher import engine_environment, main, signals
@@ -47,11 +48,11 @@ class JoinRefusedError(Exception):
     """The frontend refuses this group, and a retry would not help. The message is for the operator."""
 
 
-def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
+def ask(frontends: Sequence[str], key: keys.ClusterKey | None, waits: bool = True) -> Setup:
     """Wait for a frontend to respond, and return the flags of the one with the fewest groups.
 
     During a rollout, some frontends may have other flags than the existing groups, and wait for the first group with
-    theirs. Raises JoinRefusedError.
+    theirs. Raises JoinRefusedError. Unless it ``waits``, it asks once, and may raise `query.NoReplyError`.
     """
     backoff = Backoff(BACKOFF_BASE_S, BACKOFF_CAP_S)
     logged_at = -LOG_INTERVAL_S
@@ -78,6 +79,8 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None) -> Setup:
                 return _choose(setups)
             if refusals := [reply for reply in replies if isinstance(reply, JoinRefusedError)]:
                 raise refusals[0]
+            if not waits:
+                raise query.NoReplyError("; ".join(map(str, replies)))
             if clock.monotonic() - logged_at >= LOG_INTERVAL_S:
                 logged_at = clock.monotonic()
                 log(f"waiting for a frontend ({'; '.join(map(str, replies))})")
@@ -118,6 +121,49 @@ def _setup(frame: bytes) -> Setup:
     )
 
 
+class GroupLaunch(NamedTuple):
+    """This host's flags, completed by those of a frontend."""
+
+    flags: join_config.JoinFlags
+    kevlar: KevlarArgs
+    upstream_argv: list[str]
+    commits: dict[str, str]
+
+    def join_args(self, launch_id: str) -> JoinArgs:
+        flags, host = self.flags, self.kevlar.host_label or hosts.label()
+        return JoinArgs(
+            frontends=flags.frontends,
+            name=flags.name or f"{host[:48]}-{launch_id}",
+            host=host,
+            standby=flags.standby,
+            node=flags.node,
+            cloud_notices=flags.cloud_notices,
+            spare=flags.spare,
+            commits=self.commits,
+            has_drawn_seed=has_drawn_seed(self.upstream_argv),
+        )
+
+
+def configure(argv: Sequence[str], waits: bool = True) -> GroupLaunch | None:
+    """Check the flags, and `ask` for the others. Returns None after it has printed why the group cannot join."""
+    in_file = given_flags.in_file(given_flags.with_canonical_names(argv))
+    flags, upstream_argv = join_config.split_args(argv, in_file)
+    upstream_argv = given_flags.with_canonical_names(upstream_argv)
+    flag_errors.exit_on_mistake(upstream_argv, needs_model=False)
+    try:
+        setup = ask(flags.frontends, keys.load(flags.given.get("cluster_key_file")), waits)
+        kevlar = flags.settings(setup.kevlar)
+    except JoinRefusedError as refusal:
+        problem = f"the frontend refuses this group: {refusal}"
+    except msgspec.ValidationError as error:
+        problem = f"the frontend sends settings that this version does not know: {error}"
+    else:
+        upstream_argv = [*setup.argv, *upstream_argv, *([] if flags.node is None else flags.node.flags())]
+        return GroupLaunch(flags, kevlar, upstream_argv, _commits(setup))
+    print(f"sglang-kevlar: error: {problem}", file=sys.stderr, flush=True)
+    return None
+
+
 def run(argv: Sequence[str]) -> int:
     """``launch_worker_group`` with these arguments. Returns the exit status."""
     if "--version" in argv:
@@ -125,49 +171,22 @@ def run(argv: Sequence[str]) -> int:
         return 0
     signals.exit_on_signal()
     owned, argv = split_internal(argv)
-    in_file = given_flags.in_file(given_flags.with_canonical_names(argv))
-    flags, upstream_argv = join_config.split_args(argv, in_file)
-    upstream_argv = given_flags.with_canonical_names(upstream_argv)
-    flag_errors.exit_on_mistake(upstream_argv, needs_model=False)
     os.environ.pop(PARENT_ENV, None)
     try:
-        setup = ask(flags.frontends, keys.load(flags.given.get("cluster_key_file")))
-        kevlar = flags.settings(setup.kevlar)
-    except JoinRefusedError as refusal:
-        print(f"sglang-kevlar: error: the frontend refuses this group: {refusal}", file=sys.stderr, flush=True)
-        return EXIT_CONFIG
-    except msgspec.ValidationError as error:
-        print(
-            f"sglang-kevlar: error: the frontend sends settings that this version does not know: {error}",
-            file=sys.stderr,
-            flush=True,
-        )
-        return EXIT_CONFIG
+        group = configure(argv)
     except KeyboardInterrupt:
         return 130
-    follows = flags.node is not None and flags.node.rank > 0
-    upstream_argv = [*setup.argv, *upstream_argv, *([] if flags.node is None else flags.node.flags())]
-    engine_environment.prepare(upstream_argv)
+    if group is None:
+        return EXIT_CONFIG
+    engine_environment.prepare(group.upstream_argv)
     # A multi-node group has its gateway on the first node.
+    follows = group.flags.node is not None and group.flags.node.rank > 0
     internal = msgspec.structs.replace(owned, front=GATEWAY, groups_only=follows, follows=follows)
-    host = kevlar.host_label or hosts.label()
 
     def commands(run_dir: rundir.RunDir) -> Commands:
-        name = flags.name or f"{host[:48]}-{run_dir.launch_id}"
-        join = JoinArgs(
-            frontends=flags.frontends,
-            name=name,
-            host=host,
-            standby=flags.standby,
-            node=flags.node,
-            cloud_notices=flags.cloud_notices,
-            spare=flags.spare,
-            commits=_commits(setup),
-            has_drawn_seed=has_drawn_seed(upstream_argv),
-        )
-        return engine_commands(run_dir, kevlar, internal, upstream_argv, join)
+        return engine_commands(run_dir, group.kevlar, internal, group.upstream_argv, group.join_args(run_dir.launch_id))
 
-    return main.launch(kevlar, internal, commands)
+    return main.launch(group.kevlar, internal, commands)
 
 
 if __name__ == "__main__":

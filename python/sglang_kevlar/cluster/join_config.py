@@ -34,6 +34,7 @@ HELP = command_help.CommandHelp(
         "--drain-timeout SECONDS": "How long requests may run after SIGTERM.",
         "--model-path MODEL": "The model's directory on this host.",
         "--base-gpu-id N": "First GPU of this group.",
+        cli.DRY_RUN: "Check the flags, say what would start, and exit.",
     },
     example=["sglang-kevlar worker-group --join 10.0.0.1:31000 --name node-b \\", "    --cluster-key-file cluster.key"],
     other_flags="all flags of this command",
@@ -132,6 +133,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[JoinFl
         "lost node of any group.",
     )
     cli.add_settings(group, _ACCEPTED, defaults=False)
+    cli.add_dry_run(group)
     if command_help.is_requested(theirs):
         HELP.print(theirs, lambda: print(f"{parser.format_help()}\nFor SGLang's flags: {cli.PROG} --help-all"))
         raise SystemExit(0)

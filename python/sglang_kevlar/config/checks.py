@@ -26,6 +26,10 @@ class LaunchRefusedError(Exception):
     """This launch cannot work. The message is for the operator."""
 
 
+class DevicesRefusedError(LaunchRefusedError):
+    """This launch cannot work on this host's devices, but may on others. A dry run without GPUs cannot tell."""
+
+
 def cluster_key(kevlar: KevlarArgs) -> None:
     try:
         key = keys.load(kevlar.cluster_key_file)
@@ -107,7 +111,7 @@ def why_no_gpu(device: str | None, joins: bool = False) -> str:
         )
     if needs_gpu:
         why = "--device cuda" if kind == "cuda" else "SGLang is installed for a GPU"
-        raise LaunchRefusedError(f"{why}, but this replica has no GPU: {cause}\n(--device cpu serves on the CPU)")
+        raise DevicesRefusedError(f"{why}, but this replica has no GPU: {cause}\n(--device cpu serves on the CPU)")
     return reason
 
 

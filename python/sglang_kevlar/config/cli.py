@@ -21,6 +21,9 @@ from sglang_kevlar.config.plan import KevlarArgs
 
 GROUP_TITLE = "SGLang-Kevlar"
 PROG = "python -m sglang_kevlar.launch_server"
+#: Each command that starts a server takes this flag out before it parses the others.
+DRY_RUN = "--dry-run"
+DRY_RUN_HELP = "Check the flags, say what would start, and exit. Fails if the launch would certainly be refused."
 #: The fields of SGLang's ``ServerArgs`` that hold keys.
 SECRET_FIELDS = ("api_key", "admin_api_key", "ssl_keyfile_password")
 #: Passes those flags to `runtime.stock`, as JSON. Other users can read a command line, but not an environment.
@@ -47,6 +50,7 @@ HELP = command_help.CommandHelp(
         "--listen HOST:PORT": "Address at which replicas on other hosts join.",
         "--config FILE": "Read flags from a YAML file.",
         "--stock": "Run SGLang's own server, without failover.",
+        DRY_RUN: "Check the flags, say what would start, and exit.",
     },
     example=[
         f"{PROG} --model-path Qwen/Qwen3-8B \\",
@@ -134,6 +138,19 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="Run SGLang's own server with the remaining flags, without SGLang-Kevlar.",
     )
+    add_dry_run(group)
+
+
+def add_dry_run(group: argparse._ArgumentGroup) -> None:
+    """For the help alone."""
+    group.add_argument(DRY_RUN, action="store_true", default=argparse.SUPPRESS, help=DRY_RUN_HELP)
+
+
+def take_dry_run(argv: Sequence[str]) -> tuple[bool, list[str]]:
+    """Whether ``argv`` asks for a dry run, and its other words. The help and the version take precedence."""
+    others = [word for word in argv if word != DRY_RUN]
+    only_prints = "--version" in argv or command_help.is_requested(argv)
+    return DRY_RUN in argv and not only_prints, others
 
 
 #: In the result of `options`: the option takes one or more values.

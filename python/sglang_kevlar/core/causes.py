@@ -115,11 +115,11 @@ def facts_of(error: BaseException, text: str) -> FailureFacts:
         diagnosis=Diagnosis(Verdict.DEVICE) if is_hardware else None,
         is_out_of_memory=is_out_of_memory(text),
         is_injected=isinstance(error, InjectedError),
-        needs_new_launch=any(isinstance(each, OutdatedLaunchError) for each in _with_causes(error)),
+        needs_new_launch=any(isinstance(each, OutdatedLaunchError) for each in with_causes(error)),
     )
 
 
-def _with_causes(error: BaseException) -> list[BaseException]:
+def with_causes(error: BaseException) -> list[BaseException]:
     """SGLang and Transformers wrap the errors of a start in their own."""
     chain = [error]
     while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:

@@ -7,7 +7,7 @@ import os
 import msgspec
 
 from sglang_kevlar.config import cli, given_flags, group_count
-from sglang_kevlar.config.checks import LaunchRefusedError
+from sglang_kevlar.config.checks import DevicesRefusedError, LaunchRefusedError
 from sglang_kevlar.config.plan import DeviceArgs, KevlarArgs, LaunchPlan
 from sglang_kevlar.devices.faults import SIMULATED_DEVICES_ENVIRONMENT, open_driver
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
@@ -29,7 +29,7 @@ class DevicesPreparation(PreparationPlugin):
             return plan
         if not (plan.on_device or simulated or plan.node):
             if kevlar.spare_gpus:
-                raise LaunchRefusedError("--spare-gpus: this server runs on CPUs")
+                raise DevicesRefusedError("--spare-gpus: this server runs on CPUs")
             return plan
         ranks = plan.ranks
         if plan.on_device:

@@ -1,43 +1,131 @@
-"""Prepares a launch without starting it, to show what it would get."""
+"""``--dry-run``: prepares a launch without starting it, to show what it would get.
+
+The dry run fails where the launch would certainly be refused, with the launch's message and exit status. Where the
+answer depends on something that is not here, such as GPUs or a frontend, it says so and succeeds. It binds no port, so
+it can run beside the server that the launch is to replace.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import logging
 import os
+import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 import msgspec
 
-from sglang_kevlar.config import cli, command_help, given_flags, group_count, removed_flags
-from sglang_kevlar.config.checks import LaunchRefusedError
-from sglang_kevlar.config.plan import JoinArgs, LaunchPlan, Paths
+from sglang_kevlar.config import cli, drop_in, flag_errors, given_flags, gpu_driver, group_count, removed_flags
+from sglang_kevlar.config.checks import DevicesRefusedError, LaunchRefusedError
+from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs, KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.config.start_summary import summary
+from sglang_kevlar.core.causes import with_causes
 from sglang_kevlar.core.recovery import OFF, RESET, Obstacle, choose_recovery
 from sglang_kevlar.features import is_installed, preparation
-from sglang_kevlar.runtime.launcher import engine_environment, prepare, upstream_check
-from sglang_kevlar.runtime.launcher.plugins import PreparationPlugin, ResolvedLaunch
+from sglang_kevlar.runtime.launcher import engine_environment, main, prepare, upstream_check
+from sglang_kevlar.runtime.launcher.plugins import FrontendLaunch, PreparationPlugin, ResolvedLaunch
 
 #: Most servers have so many, and a dry run elsewhere says what they would hold.
 _USUAL_GPUS = 8
+_LAUNCH_ID = "0" * 8
+#: How the hub's client and its HTTP libraries say that no reply has come. Their modules differ between releases.
+_HUB_UNREACHABLE = ("LocalEntryNotFoundError", "OfflineModeIsEnabled", "ConnectError", "ConnectTimeout", "ReadTimeout")
+
+
+def of_server(flags: Sequence[str]) -> int:
+    """The dry run of ``launch_server``. Returns the exit status, or exits with 2 for an invalid flag."""
+    argv = removed_flags.translated(given_flags.with_canonical_names(flags))
+    if "--stock" in given_flags.given(argv):  # `cli.split_args` would start that server
+        flag_errors.exit_on_mistake(cli.separate(argv, cli.options(KevlarArgs.__struct_fields__) | {"--stock": 0})[1])
+        _say(["This command starts SGLang's own server, without failover. A dry run cannot tell if it would start"])
+        return 0
+    return _report(partial(outlook, argv), argv)
+
+
+def of_worker_group(flags: Sequence[str]) -> int:
+    """The dry run of ``launch_worker_group``. It asks the frontends once for their flags, and does not join."""
+    from sglang_kevlar.cluster import join, query
+
+    try:
+        group = join.configure(flags, waits=False)
+    except query.NoReplyError as silence:
+        _say([f"These flags are valid. A dry run cannot tell more, because no frontend has sent its own ({silence})"])
+        return 0
+    if group is None:
+        return EXIT_CONFIG
+
+    def describe() -> list[str]:
+        plan, launch = _prepare(group.kevlar, group.upstream_argv, group.join_args(_LAUNCH_ID), left_open=[])
+        starts = f"This command starts a worker group of {plan.layout.ranks} rank(s), with the frontend's flags"
+        unknown = "A dry run cannot tell whether the frontend accepts this host's model files and packages"
+        return [starts, *_recoveries(plan, launch), unknown]
+
+    return _report(describe, group.upstream_argv)
+
+
+def _report(describe: Callable[[], list[str]], argv: Sequence[str]) -> int:
+    """Print the sentences of ``describe``, or its refusal. Returns the exit status."""
+    with tempfile.TemporaryDirectory() as run_dir:
+        main.set_environment(Paths(run_dir))
+        try:
+            _say(describe())
+        except LaunchRefusedError as refusal:
+            if not (unknown := _why_uncertain(refusal, argv)):
+                drop_in.report_refusal(str(refusal))
+                return EXIT_CONFIG
+            _say([f"A dry run cannot tell whether this command would start, because {unknown}. Here: {refusal}"])
+            return 0
+    if not _is_frontend_only(argv) and _lacks_gpus(argv):
+        _say(["This host has no GPU, so a dry run cannot tell what the command gets on GPUs. Repeat it on their host"])
+    return 0
+
+
+def _say(sentences: Sequence[str]) -> None:
+    """To standard error, because the standard output of ``serve --dry-run`` is a command."""
+    for sentence in sentences:
+        print(f"{sentence.removesuffix('.')}.", file=sys.stderr)
+
+
+def _why_uncertain(refusal: LaunchRefusedError, argv: Sequence[str]) -> str:
+    """Why the refusal may not hold for the launch; empty if it is certain."""
+    if any(type(error).__name__ in _HUB_UNREACHABLE for error in with_causes(refusal)):
+        return "the model hub cannot be reached"
+    return "this host has no GPU" if isinstance(refusal, DevicesRefusedError) and _lacks_gpus(argv) else ""
+
+
+def _lacks_gpus(argv: Sequence[str]) -> bool:
+    """Whether SGLang has resolved the flags for a CPU although the command may be meant for GPUs."""
+    import torch
+
+    is_for_cpu = given_flags.value(argv, "--device") == "cpu"
+    return not (is_for_cpu or torch.accelerator.is_available() or gpu_driver.lists_gpu())
+
+
+def _is_frontend_only(argv: Sequence[str]) -> bool:
+    return given_flags.value(argv, "--worker-groups") == "0"
 
 
 def outlook(flags: Sequence[str]) -> list[str]:
-    """Sentences on replicas, replication, recoveries and lost GPUs. Imports SGLang and reads the model's config."""
-    argv = removed_flags.translated(given_flags.with_canonical_names(flags))
-    given = given_flags.given(argv)
-    if given & {"--stock", "--demo", "--version"} or command_help.is_requested(given):
-        return []
-    if given_flags.value(given_flags.with_file(argv), "--worker-groups") == "0":
-        # The preparation of such a frontend waits for its first worker.
-        return ["This command starts no worker group on this host"]
+    """Sentences on replicas, replication, recoveries and lost GPUs. Imports SGLang and reads the model's config.
+
+    Raises LaunchRefusedError, or exits with 2 for an invalid flag.
+    """
     try:
-        plan, launch = prepared(argv)
-        replication = f"KV cache replication is {_replication(plan, launch)}"
-        return [_replicas(plan, launch), replication, *_restart(plan, launch), *_losses(plan), _exception(plan)]
-    except LaunchRefusedError as refusal:
-        return [f"Failover cannot be predicted, because this host cannot run the command: {refusal}"]
+        plan, launch = prepared(removed_flags.translated(given_flags.with_canonical_names(flags)))
+    except _NeedsOtherHostError:
+        return ["These flags are valid. A dry run cannot tell more, because the rest is decided on other hosts"]
+    return [_replicas(plan, launch), *_recoveries(plan, launch)]
+
+
+def _recoveries(plan: LaunchPlan, launch: ResolvedLaunch) -> list[str]:
+    replication = f"KV cache replication is {_replication(plan, launch)}"
+    return [replication, *_restart(plan, launch), *_losses(plan), _exception(plan)]
+
+
+class _NeedsOtherHostError(Exception):
+    """The launch would now wait for another host: a frontend for its first worker, or a node for the first one."""
 
 
 class _Witness(PreparationPlugin):
@@ -48,26 +136,45 @@ class _Witness(PreparationPlugin):
         return plan
 
 
+class _NoWaiting(PreparationPlugin):
+    def decisions_of_replicas(self, launch: FrontendLaunch) -> Mapping[str, object]:
+        raise _NeedsOtherHostError
+
+
 def prepared(argv: list[str]) -> tuple[LaunchPlan, ResolvedLaunch]:
-    """Raises LaunchRefusedError."""
+    """Raises LaunchRefusedError, or exits with 2 for an invalid flag."""
     node = join = None
     if is_installed("cluster"):
         from sglang_kevlar.cluster.multinode import launch
 
         node, argv = launch.split(argv)
+        if node is not None:
+            launch.launches(node, argv)  # checks the flags
     kevlar, theirs = cli.split_args(argv, given_flags.in_file(argv))
+    is_later_node = node is not None and node.rank > 0
+    gets_model_from_others = kevlar.only_routes or (is_later_node and not given_flags.value(theirs, "--model-path"))
+    flag_errors.exit_on_mistake(theirs, needs_model=not gets_model_from_others)
+    if gets_model_from_others:
+        raise _NeedsOtherHostError
     left_open = cli.left_open(given_flags.with_file(argv))
     if node is not None:
         join = JoinArgs(frontends=[node.head], name="dry-run", host="dry-run", node=node)
         kevlar, theirs, left_open = msgspec.structs.replace(kevlar, worker_groups=1), [*theirs, *node.flags()], []
+    return _prepare(kevlar, theirs, join, left_open)
+
+
+def _prepare(
+    kevlar: KevlarArgs, theirs: list[str], join: JoinArgs | None, left_open: list[str]
+) -> tuple[LaunchPlan, ResolvedLaunch]:
     engine_environment.prepare(theirs)
     upstream_check.load()
     logging.disable(logging.WARNING)
     environment = dict(os.environ)
     witness = _Witness()
-    plugins = [*preparation.plugins(), witness]
+    plugins = [_NoWaiting(), *preparation.plugins(), witness]
     with tempfile.TemporaryDirectory() as run_dir:
-        plan = prepare.prepare(Paths(run_dir), "0" * 8, kevlar, theirs, False, join, left_open, plugins=plugins)
+        paths, has_http = Paths(run_dir), join is None
+        plan = prepare.prepare(paths, _LAUNCH_ID, kevlar, theirs, has_http, join, left_open, plugins=plugins)
     os.environ.clear()  # SGLang has set variables for the configured layout
     os.environ.update(environment)
     return plan, witness.launch

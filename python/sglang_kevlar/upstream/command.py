@@ -31,7 +31,8 @@ _REPLACEMENTS = {
 }
 #: Modules that start SGLang's server through its Python API, where no variable replaces it.
 _EMBEDDERS = ("dynamo.sglang", "sglang_router.launch_server")
-_ONLY_PRINT = ("-h", "--help", "--version", "--dry-run")
+_ONLY_PRINT = ("-h", "--help", "--version")
+_DRY_RUN = "--dry-run"
 
 
 def flags(argv: Sequence[str], original: Sequence[str]) -> list[str] | None:
@@ -57,6 +58,10 @@ def serve_backend() -> object:
     """The backend behind ``sglang serve MODEL --model-type kevlar`` (entry point group ``sglang.serve_backends``)."""
     from sglang.cli.serve_backends import ServeBackend
 
+    # SGLang would answer a dry run itself, by repeating the command, and never call the backend.
+    if sys.argv[1:2] == ["serve"] and _DRY_RUN in sys.argv and _asks_for_us(sys.argv):
+        _serve(sys.argv[2:])
+
     def run(request: Any) -> None:
         _serve(request.argv[1:] if request.model_path_is_positional else request.argv)
 
@@ -74,11 +79,14 @@ def warn_of_no_failover(what: str, reason: str, remedy: str) -> None:
     print(f"sglang-kevlar: warning: {text}", file=sys.stderr, flush=True)
 
 
+def _asks_for_us(given: Sequence[str]) -> bool:
+    words = {part for word in given for part in (word.split("=") if word.startswith("--model-type=") else [word])}
+    return {"--model-type", "kevlar"} <= words
+
+
 def _serves_with_sglang(given: Sequence[str]) -> bool:
     """Whether SGLang's command would serve with these flags, and not only print something or start us itself."""
-    words = {part for word in given for part in (word.split("=") if word.startswith("--model-type=") else [word])}
-    asks_for_us = {"--model-type", "kevlar"} <= words
-    return not asks_for_us and words.isdisjoint(_ONLY_PRINT)
+    return not _asks_for_us(given) and set(given).isdisjoint(_ONLY_PRINT)
 
 
 def _start(wanted: str, module: str, given: Sequence[str]) -> None:

@@ -114,9 +114,9 @@ def restart_on_a_gpu(monkeypatch, flags, model, **ours) -> str:
 
 
 def test_a_dry_run_of_a_frontend_does_not_wait_for_workers(monkeypatch):
-    monkeypatch.delattr(dry_run, "prepared")
-    flags = ["--model-path", "org/model", "--worker-groups", "0"]
-    assert dry_run.outlook(flags) == ["This command starts no worker group on this host"]
+    monkeypatch.delattr(dry_run, "_prepare")
+    (said,) = dry_run.outlook(["--model-path", "org/model", "--worker-groups", "0"])
+    assert said.endswith("the rest is decided on other hosts")
 
 
 @pytest.mark.slow

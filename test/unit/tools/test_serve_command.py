@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kevlar_testing.release_lines import only_on
-from sglang_kevlar import serve_command
+from sglang_kevlar import launch_server, serve_command
 from sglang_kevlar.upstream.adapter import flags_api
 
 pytestmark = pytest.mark.gate
@@ -25,7 +25,7 @@ on_1_0 = only_on("v1_0", "SGLang 0.5 has no cookbook and no serve backends")
 def dry_run(monkeypatch, capsys):
     monkeypatch.setattr(serve_command.signals, "exit_on_signal", lambda: None)
     monkeypatch.setattr(os, "environ", dict(os.environ, MINE="kept"))
-    monkeypatch.setattr(serve_command, "_print_outlook", lambda flags: None)  # it would ask the model hub
+    monkeypatch.setattr(launch_server, "run", lambda flags: 0)  # it would ask the model hub
     recipe = (["--model-path", "org/model", "--tp", "8"], {"NEW": "1", "MINE": "theirs"})
     monkeypatch.setattr(flags_api, "cookbook_command", lambda model: recipe if model == "org/model" else None)
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.config.checks import LaunchRefusedError
+from sglang_kevlar.config.checks import DevicesRefusedError, LaunchRefusedError
 from sglang_kevlar.config.given_flags import given
 from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.kv import transport
@@ -35,7 +35,7 @@ def decided(plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:
     active = kevlar.worker_groups - kevlar.standby_groups
     if kevlar.prefill_groups > active or (kevlar.prefill_groups == active and not others):
         why = f", because {launch.why_no_more_groups}" if launch.why_no_more_groups else ""
-        raise LaunchRefusedError(
+        raise (DevicesRefusedError if why else LaunchRefusedError)(
             f"--prefill-groups {kevlar.prefill_groups}: leaves no group for decoding, because {active} of "
             f"--worker-groups serve{why}; give more --worker-groups"
         )
@@ -49,7 +49,7 @@ def decided(plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:
         logger.info("Prefill groups send KV to decode groups by SGLang's KV transfer (%s).", backend)
         return msgspec.structs.replace(plan, transfers_kv=True)
     if asked and kevlar.prefill_groups:
-        raise LaunchRefusedError(f"{FLAG} {backend}: cannot be used with --prefill-groups here: {reason}")
+        raise DevicesRefusedError(f"{FLAG} {backend}: cannot be used with --prefill-groups here: {reason}")
     logger.warning("KV transfer from prefill to decode groups is off: %s.", reason)
     return plan
 

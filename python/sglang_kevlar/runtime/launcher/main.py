@@ -620,7 +620,7 @@ def launch(
     _raise_file_limit()
     janitor = Janitor(run_dir)
     try:
-        _set_environment(Paths(run_dir.path))
+        set_environment(Paths(run_dir.path))
         return Launcher(
             run_dir, janitor, kevlar, internal, make_commands(run_dir), signal_socket, ports or HeldPorts()
         ).run()
@@ -629,7 +629,7 @@ def launch(
         janitor.dismiss()
 
 
-def _set_environment(paths: Paths) -> None:
+def set_environment(paths: Paths) -> None:
     """Set the environment variables that all processes of the server need."""
     os.environ["SGLANG_KEVLAR"] = "1"  # sglang_kevlar.upstream.plugin.ENABLE
     # SGLang would create one directory per process. All must share one, set before they import prometheus_client.

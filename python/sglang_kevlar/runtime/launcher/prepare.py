@@ -34,7 +34,7 @@ from sglang_kevlar.config import (
     media_device,
     support_matrix,
 )
-from sglang_kevlar.config.checks import LaunchRefusedError
+from sglang_kevlar.config.checks import DevicesRefusedError, LaunchRefusedError
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT
 from sglang_kevlar.config.plan import (
@@ -131,8 +131,8 @@ def prepare(
     for plugin in plugins:
         argv = plugin.choose_argv(argv, _parsed)
     server_args = _parse(argv)
-    why_no_gpu = _why_no_gpu(kevlar, server_args.device, left_open, joins=join is not None)
     _check_supported(server_args, node)
+    why_no_gpu = _why_no_gpu(kevlar, server_args.device, left_open, joins=join is not None)
     asks_for_weight_daemons = _take_over_weight_daemons(server_args)
     frontends, why_fewer = _take_over_tokenizer_workers(server_args, kevlar, http)
     replicas = flags_api.replicas(server_args)
@@ -428,7 +428,7 @@ def _memory_saver_environment() -> dict[str, str]:
         with TorchMemorySaverAdapter.create(enable=True).configure_subprocess():
             return {name: value for name, value in os.environ.items() if before.get(name) != value}
     except Exception as error:
-        raise LaunchRefusedError(
+        raise DevicesRefusedError(
             f"--enable-memory-saver: torch_memory_saver cannot be used: {describe_error(error)}"
         ) from error
 
@@ -518,7 +518,8 @@ def _check_supported(server_args: ServerArgs, node: NodeArgs | None, resolved: b
             "(sglang_kevlar.launch_router)"
         )
     if problems:
-        raise LaunchRefusedError("\n  ".join(["not supported:", *problems]) + "\n(--stock runs SGLang's own server)")
+        refusal = DevicesRefusedError if resolved else LaunchRefusedError
+        raise refusal("\n  ".join(["not supported:", *problems]) + "\n(--stock runs SGLang's own server)")
 
 
 def _known_fields(server_args: ServerArgs) -> frozenset[str]:
@@ -580,7 +581,7 @@ def _as_refusal(server_args: ServerArgs) -> Iterator[None]:
             model = repr(server_args.model_path)
             model += "" if os.path.exists(server_args.model_path) else ", which is not a local directory"
             raise LaunchRefusedError(f"cannot load the model {model}: {describe_error(error)}") from error
-        raise LaunchRefusedError(f"SGLang refuses these flags: {describe_error(error)}") from error
+        raise DevicesRefusedError(f"SGLang refuses these flags: {describe_error(error)}") from error
 
 
 def _keep_media_in_host_memory(server_args: ServerArgs) -> None:

@@ -18,6 +18,7 @@ _IGNORED = re.compile(
 #: With these, a second replica may not fit the host (`config.group_count`), so it takes --worker-groups.
 _FOR_ONE_REPLICA = {"--enable-hierarchical-cache", "--cpu-offload-gb", "--numa-node", "--weight-cache-socket"}
 _REFUSED = {
+    "--dry-run": "verify has no dry run; check these flags with sglang-kevlar serve",
     "--stock": "verify starts unmodified SGLang by itself",
     "--is-embedding": "verify needs a model that generates text",
     "--prefill-groups": "verify has no baseline for PD disaggregation",
