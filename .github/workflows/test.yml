@@ -2,7 +2,9 @@ name: Tests
 
 on:
   push:
+    branches: ["**"]
   pull_request:
+  workflow_call: # for a tag, by release.yml
 
 permissions:
   contents: read
