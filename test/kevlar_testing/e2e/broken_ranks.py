@@ -30,6 +30,7 @@ from kevlar_testing.e2e import (
     imposed_limits,
     ordered_faults,
     planted_faults,
+    planted_hangs,
     planted_models,
     raised_faults,
     step_calls,
@@ -239,6 +240,10 @@ def with_planted_faults() -> None:
 
 def with_native_hangs() -> None:
     native_hangs.install()
+
+
+def with_planted_hangs() -> None:
+    planted_hangs.install()
 
 
 def with_raised_faults() -> None:
