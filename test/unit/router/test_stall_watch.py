@@ -75,6 +75,11 @@ def beside_streams(now: float, prompt: int, **fields: Any) -> WorkerLook:
             3,
             id="a-prompt-that-comes-later",
         ),
+        pytest.param(
+            lambda now: WorkerLook(tokens(now), frozen(now), True, {"a": 9000} if 0 < now - HANGS_AT < 0.3 else {}),
+            10,
+            id="a-prompt-that-is-aborted-in-its-prefill",
+        ),
     ],
 )
 def test_a_worker_stalls_after_the_time_that_its_work_allows(look_at, after_s: float) -> None:

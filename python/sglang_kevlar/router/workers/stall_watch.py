@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from sglang_kevlar.core.prefill_time import MIN_PREFILL_TOKENS, tail_cost
-from sglang_kevlar.core.stall import LONG_STALL_S, Stall, stall_limit_s
+from sglang_kevlar.core.stall import MIN_STALL_S, Stall, stall_limit_s
 from sglang_kevlar.core.step_times import StepCounters
 from sglang_kevlar.router.workers.silence import RankLoad
 
@@ -69,7 +69,7 @@ class StallWatch:
         self.stall: Stall | None = None
         #: the watched seconds since the last progress
         self.quiet_s = 0.0
-        self._limit_s = LONG_STALL_S
+        self._limit_s = MIN_STALL_S
         self._looked_at = now
         #: the worker takes in no request that is sent after this, if it hangs since its last progress
         self._certain_since = now
@@ -119,8 +119,8 @@ class StallWatch:
             self._on_silence(seen, may_have_new_prompts, now)
 
     def _on_silence(self, seen: WorkerLook, may_have_new_prompts: bool, now: float) -> None:
-        if may_have_new_prompts:
-            self._limit_s = self._stall_limit_s(seen)
+        if may_have_new_prompts:  # the limit never shrinks, because an abort does not end a prefill that runs
+            self._limit_s = max(self._limit_s, self._stall_limit_s(seen))
         has_failed_probe = self._probed_s >= PROBE_S - LOOK_INTERVAL_S / 2
         if self.quiet_s >= self._limit_s and has_failed_probe:
             self.stall = Stall(now - self.quiet_s, self._certain_since, prefilled_before=self._prefilled_before)
@@ -129,7 +129,7 @@ class StallWatch:
         self._gaps_s.append(max(0.0, gap_s))
         self.stall = None
         self.quiet_s = 0.0
-        self._limit_s = LONG_STALL_S
+        self._limit_s = MIN_STALL_S
         self._certain_since = now + max(STEP_S, UNSEEN_STEPS * self._step_s)
         if not seen.has_streams:  # the scheduler may run on unseen until its next report is due
             self._certain_since += REPORT_INTERVAL_S + max(self._gaps_s)
