@@ -17,6 +17,7 @@ from sglang_kevlar.core.fleet import stays_as_suspect
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.stall import QuietTime
 from sglang_kevlar.core.trials import SuspectTrials
+from sglang_kevlar.server import outcome
 from sglang_kevlar.server.fleet import _GiveBack
 from sglang_kevlar.siblings import borrower, lender
 from sglang_kevlar.siblings.borrower import Borrower
@@ -165,6 +166,11 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     "a call stays together": (partial(POISON, copies=12), (Borrower, "_note_suspect_calls", returning(None)), GOES_ON),
     "a lent call is not given back": (partial(HANG, copies=12), (_GiveBack, "_on_siblings", returning(())), GOES_ON),
     "a quiet lender takes nothing": (rules.pods_pause_together, (QuietTime, "reported_s", returning(0)), "pauses too"),
+    "no retry after the last failover": (
+        rules.poison_uses_up_its_failovers,
+        (outcome, "as_told_to_routers", lambda failure: failure),
+        GOES_ON,
+    ),
     "warm-up": (rules.new_version_crashes, (SiblingsPlugin, "_why_not_borrow", returning("")), "becomes ready"),
     "returns are bounded": (rules.lender_returns_everything, (borrower, "MAX_RETURNS", math.inf), "circles"),
     "both count KV alike": (

@@ -72,5 +72,8 @@ def stays_as_suspect(standing: Standing) -> bool:
 
 
 def as_told_to_routers(failure: Failure) -> Failure:
-    """Routers send a request that got status 500 to the next server, whatever ``x-should-retry`` says."""
-    return replace(failure, status=400) if failure.kind == "poison" else failure
+    """Routers send a request that got status 500 to the next server, whatever ``x-should-retry`` says.
+
+    A poison request whose crashes are far apart ends at --max-redirects.
+    """
+    return replace(failure, status=400) if failure.kind in ("poison", "redirect_limit") else failure

@@ -195,6 +195,14 @@ async def pods_pause_together(fleet: Fleet) -> None:
     assert not fleet.loans, "a stream moves to a pod that pauses too"
 
 
+async def poison_uses_up_its_failovers(fleet: Fleet) -> None:
+    """Its crashes are too far apart for a conviction. It is not streamed, so the router could retry it."""
+    home, *_ = await _start(fleet, 3, restart_s=2)
+    poison = fleet.send_poison(Poison("aborts", 1, survives=40), home, is_stream=False)
+    await fleet.until(lambda: poison.error, "the poison request is refused")
+    assert poison.error == "redirect_limit"
+
+
 async def new_version_crashes(fleet: Fleet) -> None:
     """In each decode step, and so in its warm-up. It has the flags of the old one."""
     await _start(fleet, 2, restart_s=5)

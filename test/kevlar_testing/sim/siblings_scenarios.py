@@ -110,7 +110,9 @@ async def poison_requests(fleet: Fleet, size: int) -> None:
 
     def send(pod: Pod) -> None:
         turn, index = divmod(fleet.seed + len(fleet.poisons), len(POISONS))
-        fleet.send_poison(POISONS[index], pod, is_stream=turn % 3 != 1, copies=4 if turn % 3 == 2 else 1)
+        poison = fleet.send_poison(POISONS[index], pod, is_stream=turn % 3 != 1, copies=4 if turn % 3 == 2 else 1)
+        # A conviction may take nine restarts, as in `siblings_rules.poison_uses_up_its_failovers`.
+        fleet.loop.call_later(3 * fleet.restart_s, fleet.leave, poison)
 
     _strike(fleet, pods, 0.06, send)
     await fleet.arrive(0.5, CALM_S + FAULTS_S + fleet.restart_s)
