@@ -57,6 +57,8 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._weights = weights
         #: until when this frontend lends nothing because of a control request (monotonic time)
         self._suspended_until = 0.0
+        #: Until when a pause that has recalled the borrowed requests keeps them here. The pause itself begins later.
+        self._recalled_until = 0.0
         #: in the first frontend, while a control request lasts: when the suspension is renewed
         self._renew_at: float | None = None
         #: the wire ids of handed-back requests that a replica may still be running
@@ -114,7 +116,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             return "it is starting"  # a sibling must not hide a replica that crashes in its warm-up
         if self._is_changed():
             return "its weights, adapters or settings were changed at run time"
-        if manager.is_pause or self._frontend.control.paused:
+        if manager.is_pause or self._frontend.control.paused or self._recalled_until:
             return "it is paused"
         if self._weights is not None and self._weights.admin.changes.released:
             return "its memory is released"
@@ -146,6 +148,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._ending |= self._lender.wire_rids()
         self._lender.review()
         if recalls:
+            self._recalled_until = self._suspended_until
             await self._borrower.recall()
         self._has_ended.clear()
         if self._ending:  # SGLang refuses a flush while any request runs
@@ -160,6 +163,10 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
                 self._has_ended.set()
 
     async def poll(self) -> None:
+        if 0 < self._recalled_until <= clock.monotonic():
+            self._recalled_until = 0.0
+            async with self._failover.lock:
+                self._failover.dispatcher.pump()
         if self._renew_at is None or clock.monotonic() < self._renew_at:
             return
         self._renew_at = None
