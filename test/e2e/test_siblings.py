@@ -196,7 +196,9 @@ def test_a_pod_with_updated_weights_neither_lends_nor_borrows(models: Path, tmp_
 
 @slow
 def test_after_sigterm_a_lender_hands_back_and_a_borrower_finishes_its_streams(models: Path, tmp_path: Path) -> None:
-    with running_siblings(3, models / "llama-f32", tmp_path, env={"SGLANG_CPU_PACE": "slowdown=0.3,load_s=0"}) as pods:
+    with running_siblings(
+        3, models / "llama-f32", tmp_path, env={"SGLANG_CPU_PACE": "slowdown=0.3,load_s=0.1"}
+    ) as pods:
         borrower = pods[0].server
         with borrowed_stream(pods) as streams:
             lender = next(pod.server for pod in pods[1:] if count(pod.server, "lends_to"))
@@ -210,7 +212,7 @@ def test_after_sigterm_a_lender_hands_back_and_a_borrower_finishes_its_streams(m
 
 @slow
 def test_a_pod_gives_up_on_a_replica_that_cannot_start_once_its_borrowed_stream_has_ended(models, tmp_path) -> None:
-    with running_siblings(2, models / "llama-f32", tmp_path, env={"SGLANG_CPU_PACE": "slowdown=1,load_s=0"}) as pods:
+    with running_siblings(2, models / "llama-f32", tmp_path, env={"SGLANG_CPU_PACE": "slowdown=1,load_s=0.1"}) as pods:
         borrower = pods[0].server
         with borrowed_stream(pods) as streams:
             while "so that the platform replaces this launch" not in borrower.log.read_text():
@@ -229,13 +231,18 @@ def test_a_pod_gives_up_on_a_replica_that_cannot_start_once_its_borrowed_stream_
 
 @slow
 @pytest.mark.parametrize(
-    "server_flags", [("--tokenizer-worker-num", "2"), ("--enable-http2",)], ids=lambda each: each[0]
+    ("scheme", "server_flags"),
+    [("https", ("--tokenizer-worker-num", "2")), ("http", ("--enable-http2",))],
+    ids=["TLS and two frontends", "HTTP/2"],
 )
-def test_siblings_work_with_tls_an_admin_port_and_an_api_key(models: Path, tmp_path: Path, server_flags) -> None:
+def test_siblings_work_with_an_admin_port_and_an_api_key(models: Path, tmp_path: Path, scheme, server_flags) -> None:
+    """SGLang's own HTTP/2 server does not start with a certificate."""
     certificate_file, key_file = certificate(tmp_path)
     ports = [(free_port(), free_port()) for _ in range(2)]
     flags = ["--siblings", ",".join(f"localhost:{port}" for port, _ in ports), *server_flags]
-    flags += ["--ssl-certfile", certificate_file, "--ssl-keyfile", key_file, "--api-key", "secret"]
+    flags += ["--api-key", "secret"]
+    if scheme == "https":
+        flags += ["--ssl-certfile", certificate_file, "--ssl-keyfile", key_file]
     with contextlib.ExitStack() as stack:
         client = stack.enter_context(
             httpx.Client(verify=False, headers={"authorization": "Bearer secret"}, timeout=120)
@@ -245,7 +252,7 @@ def test_siblings_work_with_tls_an_admin_port_and_an_api_key(models: Path, tmp_p
             own = "--admin-port", str(admin_port)
             pods.append(KevlarPod(models / "llama-f32", tmp_path / f"pod{number}", *flags, *own, port=port))
             stack.callback(pods[-1].stop)
-        urls, admin_urls = ([f"https://127.0.0.1:{each[at]}" for each in ports] for at in (0, 1))
+        urls, admin_urls = ([f"{scheme}://127.0.0.1:{each[at]}" for each in ports] for at in (0, 1))
 
         def status(number: int) -> dict:
             with contextlib.suppress(httpx.HTTPError):
