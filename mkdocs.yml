@@ -48,6 +48,7 @@ nav:
       - Test failover: guides/test-failover.md
       - Monitor a server: guides/monitoring.md
       - Troubleshoot: guides/troubleshooting.md
+      - Poison requests: guides/poison-requests.md
       - Drain and roll out updates: guides/rolling-updates.md
       - Upgrade SGLang: guides/upgrade-sglang.md
       - Tune: guides/tuning.md
