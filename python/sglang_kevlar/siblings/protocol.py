@@ -23,8 +23,8 @@ KeyKind = Literal["cluster key", "API key", "no key"]
 Count = Annotated[int, Meta(ge=0)]
 #: a server's host name and port, as logs and metrics show it
 Name = Annotated[str, Meta(max_length=256, pattern=r"\A[\w.:-]+\Z")]
-#: A wire id has the client's request id in it.
-WireId = Annotated[str, Meta(max_length=1 << 16)]
+#: It has the client's request id in it, so only the size of a frame limits it. An invalid message ends the link.
+WireId = str
 
 
 class Link(Protocol):

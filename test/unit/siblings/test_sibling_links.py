@@ -100,6 +100,16 @@ async def test_siblings_of_two_versions_exchange_messages_without_showing_a_secr
 
 
 @pytest.mark.io
+async def test_a_clients_long_request_id_ends_no_link() -> None:
+    rid = "r" * 100_000
+    async with lending(identity("lender")) as lender, borrowing(identity("borrower"), lender.port) as end:
+        assert await end.next() == "lender:30000"
+        for message in (Request(1, rid, "", b""), Cancel(rid)):
+            end.link.send(message)
+            assert await lender.messages.get() == message
+
+
+@pytest.mark.io
 @pytest.mark.parametrize(
     ("stranger", "reason"),
     [
