@@ -225,3 +225,18 @@ def test_an_abort_ends_a_request_whose_return_has_just_arrived(monkeypatch: pyte
         assert (request.error, request.loans) == ("aborted", 1)
 
     play_fleet(scenario)
+
+
+def test_a_recalled_stream_stays_until_the_pause_begins_and_resumes_if_it_never_does() -> None:
+    from sglang.srt.managers.io_struct import PauseGenerationReqInput  # after the fakes have prepared SGLang's import
+
+    async def scenario(fleet: Fleet) -> None:
+        home, _ = await fleet.start(2)
+        home.kill_rank()
+        fleet.send(request := fleet.new_request(100, 32), home)
+        await fleet.until(lambda: request.has_token, "the stream runs on the lender")
+        await home.actor.before_control(PauseGenerationReqInput(mode="in_place"))
+        assert not home.actor.groups.count_borrowed()
+        await fleet.until(home.actor.groups.count_borrowed, "the stream is lent again", timeout_s=10)
+
+    play_fleet(scenario)
