@@ -20,6 +20,8 @@ from sglang_kevlar.router.workers.silence import RankLoad
 from sglang_kevlar.router.workers.stall_watch import LOOK_INTERVAL_S, PROBE_S, StallWatch, WorkerLook
 
 HANGS_AT, TOKEN_S = 10, 1e-4
+#: SGLang's health check sleeps for a second before it looks for output.
+HEALTH_CHECK_S = 1.01
 
 
 def report(now: float, **fields: Any) -> list[RankLoad]:
@@ -119,6 +121,16 @@ def test_a_worker_is_probed_only_once_it_has_a_request() -> None:
     assert after_s == pytest.approx(20 + PROBE_S, abs=0.3) and watch.stall.certain_since < HANGS_AT + 2
 
 
+def test_a_worker_without_load_report_has_the_second_that_its_health_check_takes() -> None:
+    watch, probed_looks, passed_probes = StallWatch(8192, 0.0), 0, 0
+    for step in range(1, 200):
+        probed_looks = probed_looks + 1 if watch.needs_probe else 0
+        passed_probes += probed_looks * LOOK_INTERVAL_S > HEALTH_CHECK_S
+        watch.look(WorkerLook(passed_probes, [], True, is_probed=watch.needs_probe), step * LOOK_INTERVAL_S)
+        assert watch.stall is None
+    assert passed_probes
+
+
 def test_a_blocked_router_sees_no_stall() -> None:
     watch = StallWatch(8192, 0.0)
     for now in (0.2, 0.4, 60.0):
@@ -139,6 +151,24 @@ def test_a_blocked_router_sees_no_stall() -> None:
 )
 def test_media_are_found_in_a_relayed_request(request_: dict[str, Any], has_media: bool) -> None:
     assert estimate(request_).has_media is has_media
+
+
+@pytest.mark.io
+async def test_a_question_about_a_worker_is_no_reason_for_a_probe(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with fleets("relay", tmp_path, monkeypatch)(count=1) as ours:
+        channel, monitor = ours.failover.groups.channels[0], ours.failover.worker_groups.sources[0]._monitors[0]
+        await eventually(lambda: not channel.running)
+        ours.workers[0].silent = True
+        question = ours._front.begin("/server_info", method="GET")
+        await eventually(lambda: channel.prompt_tokens)
+        assert not monitor._look_at(channel).has_requests
+        result = ours.ask(tokens=2)
+        await eventually(lambda: channel.running == 2)
+        assert monitor._look_at(channel).has_requests
+        ours.workers[0].silent = False
+        assert await result == RIGHT and (await question.end()).status == 200
 
 
 def fleet_of(mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:

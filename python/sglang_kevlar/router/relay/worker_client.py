@@ -151,6 +151,8 @@ class WorkerClient:
     def forward(self, body: bytes, is_idempotent: bool, outputs: Callable[[], int]) -> Exchange:
         """Send the client's request with this ``body``. See `_exchange`."""
         http, headers = self._http, self._http.header_lines(self._channel.http.key is not None)
+        if not runs_model(http.method, http.path):
+            self._channel.questions.add(self._rid)
         return self._exchange(http.method, http.path, http.target, headers, body, is_idempotent, outputs)
 
     # ---- the requests of a resume --------------------------------------------------------------------------------

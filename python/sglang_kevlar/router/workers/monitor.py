@@ -255,7 +255,7 @@ class WorkerMonitor:
             is_probed=self.probe is not None and not self.probe.done(),
             prefill_token_s=channel.lifecycle.prefill_time.usual_token_s,
             may_stall=not (is_unseen or self._says_unready or self._is_excused),
-            has_requests=channel.running > 0,
+            has_requests=channel.runs_model,
         )
 
     def _interval_s(self, silent_for: float) -> float:

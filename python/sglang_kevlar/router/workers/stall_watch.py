@@ -24,6 +24,8 @@ IDLE_LOOK_INTERVAL_S = 0.5
 MAX_LOOK_GAP_S = 1.0
 #: A worker has had its probe for this long when it counts as stalled.
 PROBE_S = 1.0
+#: The same for a worker without a load report. Its probe is SGLang's health check, which itself takes a second.
+HEALTH_PROBE_S = 1.4
 #: the time of a decode step, or of a prefill that does not keep a GPU busy
 STEP_S = 0.1
 #: After its last output, a scheduler takes in requests for so many more steps: it launches a pass before it reads the
@@ -56,7 +58,7 @@ class WorkerLook(NamedTuple):
     prefill_token_s: float = 0.0
     #: False if something else explains a silence that begins now, such as a pause
     may_stall: bool = True
-    #: whether this router has requests there
+    #: whether this router has requests there that run the model
     has_requests: bool = True
 
 
@@ -121,7 +123,7 @@ class StallWatch:
     def _on_silence(self, seen: WorkerLook, may_have_new_prompts: bool, now: float) -> None:
         if may_have_new_prompts:  # the limit never shrinks, because an abort does not end a prefill that runs
             self._limit_s = max(self._limit_s, self._stall_limit_s(seen))
-        has_failed_probe = self._probed_s >= PROBE_S - LOOK_INTERVAL_S / 2
+        has_failed_probe = self._probed_s >= (PROBE_S if seen.loads else HEALTH_PROBE_S) - LOOK_INTERVAL_S / 2
         if self.quiet_s >= self._limit_s and has_failed_probe:
             self.stall = Stall(now - self.quiet_s, self._certain_since, prefilled_before=self._prefilled_before)
 

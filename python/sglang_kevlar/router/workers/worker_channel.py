@@ -98,6 +98,8 @@ class WorkerChannel(QueuedChannel):
         self.prompt_tokens: dict[str, int] = {}
         #: The requests whose prompts have media.
         self.with_media: set[str] = set()
+        #: The requests that do not run the model, such as ``/server_info``.
+        self.questions: set[str] = set()
         #: Requests that the worker has accepted and that have no output yet, with the callback that reports each as
         #: started. None once it was called.
         self._accepted: dict[str, Callable[[], object] | None] = {}
@@ -131,6 +133,10 @@ class WorkerChannel(QueuedChannel):
     @property
     def running(self) -> int:
         return len(self._runs)
+
+    @property
+    def runs_model(self) -> bool:
+        return any(rid not in self.questions for rid in self._runs)
 
     def set_loads(self, report: Any) -> None:
         """``report``: the member ``loads`` of the worker's ``/v1/loads``. Raises msgspec.ValidationError."""
@@ -212,6 +218,7 @@ class WorkerChannel(QueuedChannel):
         self._own_runs.pop(rid, None)
         self.prompt_tokens.pop(rid, None)
         self.with_media.discard(rid)
+        self.questions.discard(rid)
         self._accepted.pop(rid, None)
         self.output_limits.pop(rid, None)
         self.paused.discard(rid)
