@@ -146,7 +146,7 @@ class Comparison:
 
     One request rarely gains enough to pay for a copy of its prefix. So the prefix earns a *credit*: the delay that its
     requests have accepted to stay with their cache. The credit is deducted from ``miss_s`` and ``split_s``, so a prefix
-    is copied once the lack of a copy has cost as much as the copy does.
+    is copied once the lack of a copy has cost as much as the copy does. A conversation earns it over its turns.
     """
 
     def __init__(self, demand: Demand, groups: Sequence[GroupLoad], rules: Rules) -> None:
@@ -155,10 +155,10 @@ class Comparison:
         prompt = list(demand.blocks)  # an array would make a new integer for each look-up
         self._cached_blocks = {load: load.lifecycle.prompts.matched(prompt) for load in groups}
         self._longest = max(self._cached_blocks.values())
-        #: the longest prefix that any group has cached: its length, and its last block
+        #: the longest prefix that any group has cached: its length, and its blocks
         self.cached_tokens = demand.tokens_in(self._longest)
-        self.prefix = prompt[self._longest - 1] if self._longest else None
-        self.credit_s = 0.0 if self.prefix is None else rules.traffic.credit_s(self.prefix)
+        self.prefix = prompt[: self._longest]
+        self.credit_s = rules.traffic.credit_s(self.prefix)
         self.costs: dict[GroupLoad, Cost] = {}
         self.totals_s: dict[GroupLoad, float] = {}
         self._add_costs(groups, rules.now)
@@ -215,10 +215,10 @@ class Comparison:
         holders = _only(demand.kv_holder, [*self._cached_blocks])
         for load, blocks in self._cached_blocks.items():
             if load.stored.blocks or load in holders:
-                work[load] = tail_cost(prefill_tokens(demand, load, blocks), demand.context_tokens)
+                work[load] = prefill_work(demand, load, blocks)
                 continue
             if blocks not in by_blocks:
-                by_blocks[blocks] = tail_cost(prefill_tokens(demand, load, blocks), demand.context_tokens)
+                by_blocks[blocks] = prefill_work(demand, load, blocks)
             work[load] = by_blocks[blocks]
         return work
 
@@ -264,14 +264,26 @@ def miss_factor(traffic: Traffic, target: GroupLoad) -> float:
 
 def prefill_tokens(demand: Demand, load: GroupLoad, cached_blocks: int) -> float:
     """The work before the request's next token on a group that has ``cached_blocks`` of its prompt in the KV pool."""
+    computed, promoted = _missing_tokens(demand, load, cached_blocks)
+    return computed + load.promotion_share * promoted
+
+
+def prefill_work(demand: Demand, load: GroupLoad, cached_blocks: int) -> float:
+    """`prefill_tokens` as a `tail_cost`. A promotion is a copy, so its time does not grow with the position."""
+    computed, promoted = _missing_tokens(demand, load, cached_blocks)
+    return tail_cost(computed, demand.context_tokens) + load.promotion_share * promoted
+
+
+def _missing_tokens(demand: Demand, load: GroupLoad, cached_blocks: int) -> tuple[int, int]:
+    """How many tokens of the context the group has to compute, and how many it promotes from its store."""
     if demand.brings_kv:
-        return 0
+        return 0, 0
     cached = stored = cached_blocks and demand.tokens_in(cached_blocks)
     if demand.kv_holder == load.lifecycle.group:
         stored = demand.context_tokens
     elif load.stored.blocks:
         stored = max(cached, demand.tokens_in(load.stored.matched(demand.blocks)))
-    return demand.context_tokens - stored + load.promotion_share * (stored - cached)
+    return demand.context_tokens - stored, stored - cached
 
 
 def _by_cost(demand: Demand, groups: Sequence[GroupLoad], rules: Rules) -> Iterator[Choice]:

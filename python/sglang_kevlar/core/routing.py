@@ -15,7 +15,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import ASSUMED_CAPACITY_TOKENS, GroupLoad, PdRole, Speed
 from sglang_kevlar.core.journal import Entry
-from sglang_kevlar.core.placement import Cause, Choice, Demand, Rules, is_fast, place, prefill_tokens
+from sglang_kevlar.core.placement import Cause, Choice, Demand, Rules, is_fast, place, prefill_tokens, prefill_work
 from sglang_kevlar.core.prefill_time import tail_cost
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.traffic import Traffic
@@ -129,7 +129,7 @@ class RequestRouter:
         if (comparison := choice.comparison) is not None:
             self.traffic.prompt_tokens.add(demand.context_tokens)
             self.traffic.cached_tokens.add(comparison.cached_tokens)
-            if comparison.prefix is not None:
+            if comparison.prefix:
                 self.traffic.set_credit(comparison.prefix, comparison.credit_after(choice.load))
         if self.traffic.foreign_share:
             self.traffic.add_prompt(demand.blocks)
@@ -156,12 +156,13 @@ class RequestRouter:
     def started(self, group: int, demand: Demand, replicated_to: int | None = None) -> float:
         """Count a request that is sent to a group. Returns the tokens that it has to prefill there, by estimate."""
         load = self.load_of(group)
-        tokens = prefill_tokens(demand, load, load.lifecycle.prompts.matched(demand.blocks))
+        cached_blocks = load.lifecycle.prompts.matched(demand.blocks)
+        tokens = prefill_tokens(demand, load, cached_blocks)
         load.add(demand.tokens, demand.adapter)
         load.lifecycle.needs_speed_trial = False
         load.speed.used_at = now = clock.monotonic()
         if load.lifecycle.known.worker_type != "decode":  # a decode worker gets the KV of prompts from prefill workers
-            prefill_s = tail_cost(tokens, demand.context_tokens) * load.speed.prefill_token_s
+            prefill_s = prefill_work(demand, load, cached_blocks) * load.speed.prefill_token_s
             load.prefills_end_at = max(load.prefills_end_at, now) + prefill_s
             self.traffic.ttft_s.add(load.prefills_end_at - now)
             self.traffic.decode_s.add(self.traffic.output_tokens.value * load.speed.step_s)

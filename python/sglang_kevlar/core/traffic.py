@@ -17,6 +17,8 @@ MEAN_SAMPLES = 256
 SHARED_CONTINUATIONS = 3
 #: the capacity of each table of prefixes, of which the least recently used is forgotten first
 MAX_PREFIXES = 1 << 15
+#: A prefix keeps its credit if one turn adds at most so many checkpoints, which double a long prefix.
+CREDIT_CHECKPOINTS = 16
 #: A smaller share of foreign requests may be our own, in an outdated load report.
 MIN_FOREIGN_SHARE = 0.1
 #: The estimates below divide by what is left of a share, so these shares count only up to a limit.
@@ -53,7 +55,7 @@ class Traffic:
         self.foreign_requests = RecentMean(0)
         #: How often the groups have replaced the contents of their caches. A copy of a prefix lasts about 1 of these.
         self.turnovers = 0.0
-        #: by the last block of a prefix: its credit, and ``turnovers`` when that was set
+        #: by the block at a prefix's last checkpoint: its credit, and ``turnovers`` when that was set
         self._credits: OrderedDict[int, tuple[float, float]] = OrderedDict()
         #: by the block at a checkpoint: the different blocks that prompts had at the next one
         self._continuations: OrderedDict[int, tuple[int, ...]] = OrderedDict()
@@ -77,15 +79,23 @@ class Traffic:
         share = self.foreign_requests.value / (self.own_requests.value + self.foreign_requests.value)
         return min(MAX_FOREIGN_SHARE, share) if share >= MIN_FOREIGN_SHARE else 0.0
 
-    def credit_s(self, prefix: int) -> float:
-        """The delay that one more copy of a prefix would have saved its recent requests."""
-        credit_s, set_at = self._credits.get(prefix, (0.0, 0.0))
-        return credit_s * math.exp(set_at - self.turnovers)
+    def credit_s(self, prefix: Sequence[int]) -> float:
+        """The delay that one more copy of a prefix would have saved its recent requests.
 
-    def set_credit(self, prefix: int, credit_s: float) -> None:
-        self._credits.pop(prefix, None)
-        if credit_s > 0:
-            self._credits[prefix] = credit_s, self.turnovers
+        A conversation's prefix grows with each turn, and keeps the credit that it had when it was shorter.
+        """
+        end = bisect_right(CHECKPOINTS, len(prefix))
+        for length in reversed(CHECKPOINTS[max(0, end - CREDIT_CHECKPOINTS) : end]):
+            if (found := self._credits.get(prefix[length - 1])) is not None:
+                credit_s, set_at = found
+                return credit_s * math.exp(set_at - self.turnovers)
+        return 0.0
+
+    def set_credit(self, prefix: Sequence[int], credit_s: float) -> None:
+        """A credit of 0 is kept too, because it hides those of shorter prefixes."""
+        block = prefix[CHECKPOINTS[bisect_right(CHECKPOINTS, len(prefix)) - 1] - 1]
+        self._credits.pop(block, None)
+        self._credits[block] = max(0.0, credit_s), self.turnovers
         if len(self._credits) > MAX_PREFIXES:
             self._credits.popitem(last=False)
 

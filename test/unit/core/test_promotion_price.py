@@ -8,7 +8,7 @@ import pytest
 
 from kevlar_testing.fakes.actor_world import World, play
 from sglang_kevlar.core.group_messages import INHERITS_STORE, KV_REUSE_TOKENS, PROMOTION_SHARE
-from sglang_kevlar.core.placement import Cause, Demand, prefill_tokens
+from sglang_kevlar.core.placement import Cause, Demand, prefill_tokens, prefill_work
 from sglang_kevlar.kv.replication.payoff import Speeds
 
 
@@ -22,6 +22,15 @@ def test_stored_tokens_cost_the_measured_share_of_a_prefill(speeds: Speeds, toke
         await world.ready(0, **{PROMOTION_SHARE: speeds.promotion_share})
         load = world.actor.groups.router.load_of(0)
         assert prefill_tokens(Demand(Cause.FAILOVER, 1000, kv_holder=0), load, 0) == pytest.approx(tokens)
+
+    play(script)
+
+
+def test_a_promotion_costs_no_more_for_each_token_of_a_long_context() -> None:
+    async def script(world: World) -> None:
+        await world.ready(0, **{PROMOTION_SHARE: 0.1})
+        load = world.actor.groups.router.load_of(0)
+        assert prefill_work(Demand(Cause.FAILOVER, 100_000, kv_holder=0), load, 0) == pytest.approx(10_000)
 
     play(script)
 

@@ -210,10 +210,10 @@ def test_the_tables_of_prefixes_forget_the_least_recently_used(monkeypatch):
     monkeypatch.setattr(traffic, "MAX_PREFIXES", 4)
     learnt = traffic.Traffic()
     for prefix in range(40):
-        learnt.set_credit(prefix, 1.0)
+        learnt.set_credit([prefix], 1.0)
         for continuation in range(3):
             learnt.add_prompt([prefix, 100 + continuation])
-    assert [prefix for prefix in range(40) if learnt.credit_s(prefix)] == [36, 37, 38, 39]
+    assert [prefix for prefix in range(40) if learnt.credit_s([prefix])] == [36, 37, 38, 39]
     assert [prefix for prefix in range(40) if learnt.first_own_block([prefix, 200], 1)] == [36, 37, 38, 39]
 
 
@@ -599,3 +599,11 @@ def test_load_from_other_clients_counts_in_routing():
     assert choose(r, prompt(30)) == 1
     r.groups[1].lifecycle.foreign_requests = 60
     assert choose(r, prompt(30)) == 0
+
+
+def test_a_conversation_keeps_its_credit_as_it_grows_until_a_copy_uses_it_up() -> None:
+    learnt = traffic.Traffic()
+    learnt.set_credit(range(100), 2.0)
+    assert [learnt.credit_s(range(blocks)) for blocks in (50, 100, 130)] == [0, 2, 2]
+    learnt.set_credit(range(130), 0.0)
+    assert [learnt.credit_s(range(blocks)) for blocks in (100, 150)] == [2, 0]
