@@ -6,7 +6,10 @@ routers do less than that, so the comparison is of placement alone.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
+import math
+import statistics
 from collections import Counter, defaultdict
 from random import Random
 
@@ -90,6 +93,56 @@ class CacheAware(Baseline):
             engine = self._sent_to[matched[-1]]
         self._sent_to.update(dict.fromkeys(blocks, engine))
         return engine
+
+
+class Smg(Baseline):
+    """``cache_aware`` of smg 1.13, which succeeds sglang-router, from the help of its flags. `real_smg` checks it.
+
+    A prompt goes to the least loaded worker that was sent its longest known prefix, unless that is much busier than the
+    mean. Workers whose last load report shows a long queue or a nearly full KV pool are left out.
+    """
+
+    CACHE_THRESHOLD, SPILL_REL_THRESHOLD = 0.3, 1.5
+    MIN_SPILL_MARGIN, MAX_SPILL_MARGIN = 4, 64
+    POLL_INTERVAL_S, OVERLOAD_WAITING, OVERLOAD_KV_SHARE = 10.0, 8, 0.8
+
+    def __init__(self, chance: Random) -> None:
+        super().__init__(chance)
+        self._sent_to: defaultdict[int, set[Engine]] = defaultdict(set)
+        self._overloaded: set[Engine] = set()
+        self._poll()
+
+    def _poll(self) -> None:
+        self._overloaded = {
+            engine
+            for engine in self.engines.values()
+            if len(engine.queue) >= self.OVERLOAD_WAITING
+            or engine.used_tokens >= self.OVERLOAD_KV_SHARE * engine.gpu.pool_tokens
+        }
+        asyncio.get_running_loop().call_later(self.POLL_INTERVAL_S, self._poll)
+
+    def choose(self, job: Job) -> Engine:
+        engine = self._pick(job, self._candidates(job))
+        for block in job.row.hash_ids:
+            self._sent_to[block].add(engine)
+        return engine
+
+    def _pick(self, job: Job, candidates: list[Engine]) -> Engine:
+        return self._random.choice(candidates)
+
+    def _candidates(self, job: Job) -> list[Engine]:
+        """The workers that are equally good."""
+        requests, blocks = Counter(self._engine_of.values()), job.row.hash_ids
+        engines = [each for each in self.engines.values() if each not in self._overloaded] or [*self.engines.values()]
+        matched = [*itertools.takewhile(self._sent_to.__contains__, blocks)]
+        if len(matched) > self.CACHE_THRESHOLD * len(blocks):
+            mean = statistics.fmean(requests[engine] for engine in engines)
+            margin = min(self.MAX_SPILL_MARGIN, max(self.MIN_SPILL_MARGIN, 2 * math.sqrt(mean)))
+            most = max(mean + margin, self.SPILL_REL_THRESHOLD * mean)
+            holders = self._sent_to[matched[-1]]
+            engines = [engine for engine in engines if engine in holders and requests[engine] <= most] or engines
+        fewest = min(requests[engine] for engine in engines)
+        return [engine for engine in engines if requests[engine] == fewest]
 
 
 class Dynamo(Baseline):

@@ -2,7 +2,7 @@
 
 As in SGLang, requests start in order when the KV pool can hold them, prefills go before decode steps, and cached blocks
 that no running request uses are evicted, the least recently used first. Unlike SGLang, the engine knows how long an
-output will be, and so never retracts a request.
+output will be, and so never retracts a request. No router learns that length.
 """
 
 from __future__ import annotations
@@ -146,6 +146,12 @@ class Engine:
         self._timer: asyncio.Handle | None = None
         #: when the current decode steps began, and how long each takes; None during a prefill
         self._steps: tuple[float, float] | None = None
+
+    @property
+    def used_tokens(self) -> int:
+        """As SGLang reports it: without the output that running requests have yet to generate."""
+        to_come = sum(job.row.output_tokens - job.generated for job in (*self.prefilling, *self.decoding))
+        return self.cache.used_tokens - to_come
 
     def submit(self, job: Job) -> None:
         self.queue.append(job)

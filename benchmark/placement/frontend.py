@@ -95,7 +95,7 @@ class EngineChannel(QueuedChannel):
             num_running_reqs=len(engine.decoding) + len(engine.prefilling),
             num_waiting_reqs=len(engine.queue),
             num_waiting_uncached_tokens=queued_tokens + sum(job.prefill_left for job in engine.prefilling),
-            num_used_tokens=engine.cache.used_tokens,
+            num_used_tokens=engine.used_tokens,
             total_prefill_uncached_tokens=engine.prefilled_tokens,
             total_prefill_busy_us=int(1e6 * engine.prefill_s),
             decode_moments=[engine.decode_steps, engine.decoded_tokens, 1e6 * engine.decode_s],
@@ -182,7 +182,7 @@ class ReportingChannel(EngineChannel):
             if wire_rid not in self._reported:
                 self.reported_queue.add(wire_rid, (0, job.generated > 0), now)
         self._reported = set(waiting)
-        free_tokens = engine.cache.pool_tokens - engine.cache.used_tokens
+        free_tokens = engine.cache.pool_tokens - engine.used_tokens
         report = RankReport(running, len(engine.queue), free_tokens, LAST_NEW_TOKEN_RATIO, engine.has_chunked_request)
         self.lifecycle.report_queues({0: report}, now)
 

@@ -5,20 +5,22 @@ from __future__ import annotations
 import asyncio
 import selectors
 import statistics
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from placement.baselines import Baseline, CacheAware, Dynamo, RoundRobin
+from placement.baselines import Baseline, CacheAware, Dynamo, RoundRobin, Smg
 from placement.engine import STORE_POOLS, Engine, Gpu, Job, RadixCache
 from placement.frontend import Frontend
 from placement.traces import TRACE_BLOCK, Row, by_client
 from sglang_kevlar.core import clock
 
 OURS = "SGLang-Kevlar"
-BASELINES = {"round robin": RoundRobin, "cache_aware": CacheAware, "Dynamo's cost": Dynamo}
+BASELINES = {"round robin": RoundRobin, "sglang-router": CacheAware, "smg": Smg, "Dynamo's cost": Dynamo}
 RULES = (*BASELINES, OURS)
+#: one of `RULES`, or the constructor of another baseline
+Rule = str | Callable[[Random], Baseline]
 #: A replica that is killed returns after this long, with an empty KV pool.
 OUTAGE_S = 60.0
 #: A run that takes longer has lost a request.
@@ -36,6 +38,11 @@ class Deployment(NamedTuple):
     #: After a third of the requests, the last ``added`` replicas start, and the first ``killed`` crash in turn.
     added: int = 0
     killed: int = 0
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether one router has the same replicas throughout."""
+        return self.routers == 1 and not self.added and not self.killed
 
 
 class Result(NamedTuple):
@@ -76,7 +83,7 @@ class _VirtualLoop(asyncio.SelectorEventLoop):
 class _Run:
     """The engines, routers and clients."""
 
-    def __init__(self, rows: Sequence[Row], rule: str, deployment: Deployment, seed: int) -> None:
+    def __init__(self, rows: Sequence[Row], rule: Rule, deployment: Deployment, seed: int) -> None:
         self.jobs: list[Job] = []
         self._rows = rows
         self._deployment = deployment
@@ -87,11 +94,11 @@ class _Run:
         self._stores = [RadixCache(STORE_POOLS * gpu.pool_tokens) for gpu in deployment.gpus]
         self._routers = [self._new_router(rule) for _ in range(deployment.routers)]
 
-    def _new_router(self, rule: str) -> Baseline | Frontend:
+    def _new_router(self, rule: Rule) -> Baseline | Frontend:
         deployment = self._deployment
         if rule == OURS:
             return Frontend(len(deployment.gpus), self._partners, deployment.is_relay, deployment.routers > 1)
-        return BASELINES[rule](self._chance)
+        return (BASELINES[rule] if isinstance(rule, str) else rule)(self._chance)
 
     async def run(self) -> None:
         for replica in range(len(self._deployment.gpus) - self._deployment.added):
@@ -139,7 +146,7 @@ class _Run:
             self._engines[replica].partner_store = self._stores[partner]
 
 
-def replay(rows: Sequence[Row], rule: str, deployment: Deployment, seed: int = 0) -> list[Job]:
+def replay(rows: Sequence[Row], rule: Rule, deployment: Deployment, seed: int = 0) -> list[Job]:
     """The jobs in the order of their arrival, after all have ended."""
     longest = max(TRACE_BLOCK * len(row.hash_ids) + row.output_tokens for row in rows)
     pool_tokens = min(gpu.pool_tokens for gpu in deployment.gpus)

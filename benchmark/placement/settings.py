@@ -1,4 +1,4 @@
-"""The settings of the comparison. They were listed before the cost was designed, and all are below saturation."""
+"""The settings of the comparison. All are below saturation."""
 
 from __future__ import annotations
 
@@ -64,13 +64,16 @@ SETTINGS = {
     "20 agents, two routers": agents(20, h100s(is_relay=True, routers=2)),
     "20 agents, two frontends, stores": agents(20, h100s(routers=2, has_stores=True)),
     "16 agents, stores, each replica crashes": agents(16, h100s(has_stores=True, killed=4)),
+    "8 agents, 2 replicas, stores, rolling restart": agents(8, h100s(2, has_stores=True, killed=2)),
     "16 agents, a replica is added": agents(16, h100s(added=1)),
     "12 agents, mixed GPUs": agents(12, MIXED),
     "32 agents, 8 replicas": agents(32, h100s(8)),
+    "forking sub-agents": Setting(h100s(), partial(traffic.sub_agents, users=8)),
     "documents": Setting(h100s(), partial(traffic.documents, rate=3)),
     "documents, relay mode, kill": Setting(h100s(is_relay=True, killed=1), partial(traffic.documents, rate=3)),
     "documents, two routers": Setting(h100s(is_relay=True, routers=2), partial(traffic.documents, rate=3)),
     "3 documents": Setting(h100s(), partial(traffic.documents, rate=8, count=3)),
+    "documents, short answers": Setting(h100s(), partial(traffic.documents, rate=8, answer=8)),
     "chats": Setting(h100s(), partial(traffic.chats, rate=12)),
     "chats, two routers": Setting(h100s(is_relay=True, routers=2), partial(traffic.chats, rate=12)),
     "chats, mixed GPUs": Setting(MIXED, partial(traffic.chats, rate=6)),

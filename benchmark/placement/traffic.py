@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from random import Random
 
 from placement.traces import TRACE_BLOCK, PrefixNames, Row
@@ -11,6 +11,8 @@ from placement.traces import TRACE_BLOCK, PrefixNames, Row
 REQUESTS = 4000
 #: Agents begin within this time.
 AGENTS_BEGIN_S = 120.0
+#: Sub-agents begin this long after their parent's request.
+FORK_AFTER_S = 10.0
 #: only to estimate how many turns an agent has time for
 NOMINAL_TOKEN_S = 0.02
 
@@ -36,15 +38,43 @@ def agents(chance: Random, conversations: Sequence[list[Row]], users: int, work_
     return rows
 
 
-def documents(chance: Random, rate: float, count: int = 40, tokens: int = 32_768) -> list[Row]:
-    """Short questions about documents that are popular by Zipf's law. ``rate``: requests per second."""
+def sub_agents(chance: Random, users: int, forks: int = 4, work_s: float = 1800.0) -> list[Row]:
+    """Each user's context of 16,000 to 64,000 tokens is forked by several sub-agents at once, which then work alone."""
+    names = PrefixNames()
+    rows: list[Row] = []
+    for _ in range(users):
+        at = chance.uniform(0, AGENTS_BEGIN_S)
+        while at < work_s:
+            context = [object()] * chance.randint(32, 128)
+            tokens = TRACE_BLOCK * len(context)
+            rows.append(Row(at, tokens, _length(chance, 200), names.of(context, tokens)))
+            for _ in range(forks):
+                rows += _turns(chance, names, context, len(rows), at + FORK_AFTER_S)
+            at += chance.uniform(60, 180)
+    return rows
+
+
+def _turns(chance: Random, names: PrefixNames, context: list[object], client: int, at: float) -> Iterator[Row]:
+    tokens = TRACE_BLOCK * len(context)
+    for _ in range(chance.randint(3, 8)):
+        tokens += _length(chance, 1500)
+        hash_ids = names.of([*context, *[client] * (tokens // TRACE_BLOCK - len(context))], tokens)
+        yield (row := Row(at, tokens, _length(chance, 200), hash_ids, client, chance.expovariate(1 / 2)))
+        tokens += row.output_tokens
+
+
+def documents(chance: Random, rate: float, count: int = 40, tokens: int = 32_768, answer: int = 150) -> list[Row]:
+    """Short questions about documents that are popular by Zipf's law.
+
+    ``rate``: requests per second. ``answer``: the median length of an answer.
+    """
     names = PrefixNames()
     rows = []
     at = 0.0
     for document in chance.choices(range(count), [1 / rank for rank in range(1, count + 1)], k=REQUESTS):
         prompt_tokens = tokens + chance.randint(20, 300)
         hash_ids = names.of([document] * (tokens // TRACE_BLOCK), prompt_tokens)
-        rows.append(Row(at, prompt_tokens, _length(chance, 150), hash_ids))
+        rows.append(Row(at, prompt_tokens, _length(chance, answer), hash_ids))
         at += chance.expovariate(rate)
     return rows
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import json
 from itertools import pairwise
@@ -99,3 +100,16 @@ def test_recorded_agents_share_only_three_quarters_of_their_system_prompt(traces
     first, second = traces.read_agents(tmp_path)
     assert first == [traces.Row(0, 2560, 9, (0, 1, 2, 3, 4), pause_s=60)] * 5
     assert second[0].hash_ids == (0, 1, 2, 5, 6)
+
+
+def test_an_engine_reports_no_output_that_is_yet_to_come(replay, traces, h100):
+    engines = importlib.import_module("placement.engine")
+
+    async def used_tokens(output_tokens: int) -> int:
+        engine = engines.Engine(h100, Random(0), None)
+        engine.submit(engines.Job(traces.Row(0, 512, output_tokens, (1,)), 0))
+        await asyncio.sleep(0)
+        engine.kill()
+        return engine.used_tokens
+
+    assert [asyncio.run(used_tokens(length)) for length in (10, 10_000)] == [512, 512]

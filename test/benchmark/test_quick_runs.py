@@ -60,7 +60,8 @@ def one_benchmark_at_a_time() -> Iterator[None]:
 
 
 def missing_requirement(program: str) -> str | None:
-    if program in ("compare.py", "extra/fleet.py", "frontend_cost.py", "two_routers.py") and not ROUTER_PYTHON.exists():
+    with_routers = "compare.py", "extra/fleet.py", "frontend_cost.py", "placement/real_smg.py", "two_routers.py"
+    if program in with_routers and not ROUTER_PYTHON.exists():
         return f"no sglang-router in {ROUTER_PYTHON.parents[1]}: install it there, or set KEVLAR_ROUTERS"
     if program in ("compare.py", "experiment/run.py") and importlib.util.find_spec("matplotlib") is None:
         return "no matplotlib: pip install matplotlib"
