@@ -297,15 +297,15 @@ def forget(directory: str, name: str) -> None:
         os.unlink(f"{directory}/{name}")
 
 
-def recorded(directory: str, prefix: str = "") -> list[ProcessId]:
-    """The recorded processes whose names begin with ``prefix``. They may have ended long ago."""
+def recorded(directory: str, prefix: str = "", part: str = "") -> list[ProcessId]:
+    """The recorded processes whose names begin with ``prefix`` and contain ``part``. They may have ended long ago."""
     try:
         names = os.listdir(directory)
     except FileNotFoundError:
         return []
     processes = []
     for name in names:
-        if name.startswith(prefix) and not name.startswith("."):
+        if name.startswith(prefix) and part in name and not name.startswith("."):
             try:
                 with open(f"{directory}/{name}", encoding="utf-8") as file:
                     pid, start_ticks = map(int, file.read().split())

@@ -30,6 +30,8 @@ MAX_SOCKET_PATH_BYTES = 107
 _HANDOVER_TIMEOUT_S = 15.0
 #: where the default run directory goes if it would not work in $TMPDIR
 _FALLBACK_BASES = ("/tmp", "/var/tmp", "/dev/shm")
+#: how the name of a weight cache daemon's process begins
+DAEMON_ROLE = "daemon"
 _LAUNCH_ID = re.compile("[0-9a-f]{8}")
 
 
@@ -147,13 +149,14 @@ def end_recorded(paths: Paths, prefix: str = "") -> bool:
     """Kill recorded processes, and remove the shared memory that SGLang and PyTorch name after their pids.
 
     SGLang's is 25 MB per tensor-parallel group. Python's resource tracker removes it, unless the tracker was killed
-    too. PyTorch's counts the references to tensors that the process has shared, as a weight cache daemon does.
+    too. PyTorch's counts the references to the tensors that a weight cache daemon has shared. It is removed for daemons
+    only, because a trainer in another container may have the same /dev/shm and the same pids.
     """
     gone = kill_recorded(paths.processes, prefix)
-    for process in recorded(paths.processes, prefix):
-        if identify(process.pid) is None:
-            for pattern in (f"sgl_shm_*_{process.pid}_*", f"torch_{process.pid}_*"):
-                for file in glob.glob(f"/dev/shm/{pattern}"):
+    for pattern, role in (("sgl_shm_*_{}_*", ""), ("torch_{}_*", f".{DAEMON_ROLE}")):
+        for process in recorded(paths.processes, prefix, role):
+            if identify(process.pid) is None:
+                for file in glob.glob(f"/dev/shm/{pattern.format(process.pid)}"):
                     _unlink(file)
     return gone
 

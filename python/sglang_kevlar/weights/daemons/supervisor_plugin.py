@@ -19,6 +19,7 @@ from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.feature_switches import DISTRUSTED, WEIGHT_DAEMONS
+from sglang_kevlar.runtime.processes.run_dir import DAEMON_ROLE
 from sglang_kevlar.runtime.supervisor.commands import engine_commands
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 from sglang_kevlar.runtime.supervisor.free_port import free_port
@@ -141,7 +142,8 @@ class DaemonSupervisor(SupervisorPlugin):
             for rank in context.plan.ranks:
                 _remove(context.paths.daemon_socket(context.group, rank))
                 command = [*commands[f"rank{rank}"], DAEMON_OPTION, rendezvous]
-                self._daemons[self._companions.start(f"daemon{rank}", command, self._on_status, self._on_exit)] = rank
+                daemon = self._companions.start(f"{DAEMON_ROLE}{rank}", command, self._on_status, self._on_exit)
+                self._daemons[daemon] = rank
         except OSError as error:
             self._fail_start(EpochEnd(f"the weight cache daemons cannot be started: {error}", passing=True))
             return
