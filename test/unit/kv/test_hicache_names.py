@@ -33,6 +33,7 @@ from sglang_kevlar.kv.hicache_storage import HiCacheStorageConnector, NamedStora
 from sglang_kevlar.kv.messages import ShadowPlanReq  # noqa: E402
 from sglang_kevlar.upstream import saved_args  # noqa: E402
 from sglang_kevlar.weights.messages import FetchWeightsReq  # noqa: E402
+from sglang_kevlar.worker.pass_times import PassTimes  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 KEYS = ["0a" * 32, "0b" * 32]
@@ -56,6 +57,7 @@ class Rank(KevlarScheduler):
         self.model = torch.nn.Linear(4, 4)
         self.load(weights)
         self.pp_group, self._running_batch_tokens = SimpleNamespace(is_last_rank=True), deque()
+        self._pass_times = PassTimes()
         self.connector = HiCacheStorageConnector((FetchWeightsReq,))
         self.connector._scheduler, self.connector._has_storage = self, True
         self.set_features([self.connector])

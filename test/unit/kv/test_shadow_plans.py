@@ -11,6 +11,7 @@ import pytest
 
 from kevlar_testing.fakes.frontend_fakes import plan  # before sglang
 from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.borrowing import Borrowing
 from sglang_kevlar.core.group_messages import KV_IDENTITY
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.kv.replication.partners import partners
@@ -144,7 +145,7 @@ def test_group_gets_a_plan_once_this_frontend_becomes_its_planner() -> None:
 
 
 def test_groups_are_partners_only_with_an_equal_identity_and_differences_are_named(caplog) -> None:
-    groups = SimpleNamespace(channels={}, flushing=False, send=lambda *_: None)
+    groups = SimpleNamespace(channels={}, flushing=False, send=lambda *_: None, borrowing=Borrowing())
     hooks = ReplicationHooks(groups, plan(KevlarArgs(worker_groups=4)), Paths("/run"))
     old, new = {"the version of torch": "1"}, {"the version of torch": "1", "SGLANG_X": "digest"}
 
