@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import uuid
 from collections.abc import Sequence
 from typing import Any
 
+from fastapi import HTTPException
 from sglang.srt.managers.io_struct import (
     ConfigureLoggingReq,
     EmbeddingReqInput,
@@ -117,6 +119,14 @@ class AdminMixin(frontend_api.TokenizerManager):
         """The first frontend calls this in the others."""
         for plugin in self.plugins:
             await plugin.suspend_lending(recalls)
+
+    async def mark_sibling_discard(self, is_running: bool) -> None:
+        if self.others is not None and not self.others.is_first:
+            with contextlib.suppress(HTTPException):  # the discard fails for the same reason
+                await self.others.ask_first("mark_sibling_discard", is_running)
+        else:
+            for plugin in self.plugins:
+                plugin.mark_sibling_discard(is_running)
 
     async def pause_generation(self, obj: PauseGenerationReqInput) -> None:
         await self.failover.before_control(obj)  # a pause has no reply, and so no `GroupCommunicator`

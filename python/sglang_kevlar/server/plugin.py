@@ -209,6 +209,9 @@ class ServerPlugin:
     async def suspend_lending(self, recalls: bool) -> None:
         """The first frontend runs a control request, which must not reach the requests of other servers."""
 
+    def mark_sibling_discard(self, is_running: bool) -> None:
+        """In the first frontend: a discard of KV that a sibling has asked any frontend for begins or ends."""
+
     # ---- status and metrics --------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:

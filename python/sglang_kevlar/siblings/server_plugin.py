@@ -188,11 +188,14 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._failover.spawn(self._discard_for(name))
 
     async def _discard_for(self, name: str) -> None:
-        discards = self._failover.discards
-        self._is_discard_passed_on = True
+        discards, manager = self._failover.discards, self._frontend.manager
+        await manager.mark_sibling_discard(True)  # or the discard could circle among the siblings for ever
         discards.request(clock.monotonic(), f"Sibling {name} has found its KV corrupt")
         await discards.result()
-        self._is_discard_passed_on = False
+        await manager.mark_sibling_discard(False)
+
+    def mark_sibling_discard(self, is_running: bool) -> None:
+        self._is_discard_passed_on = is_running
 
     # ---- status and metrics ----------------------------------------------------------------------------------------
 
