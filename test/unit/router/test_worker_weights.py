@@ -7,6 +7,7 @@ import itertools
 import pytest
 
 from sglang_kevlar.router.workers import weights
+from sglang_kevlar.router.workers.model_info import ModelInfo
 from sglang_kevlar.router.workers.weights import Sighting, Weights, WeightsHistory
 
 OLD, NEW, NEWER = Weights("/old", "default"), Weights("/new", "v2"), Weights("/newer", "v3")
@@ -87,6 +88,19 @@ def test_restart_undoes_an_update_until_the_worker_is_updated_again(workers: Wor
     assert workers.differing == {1: True}
     workers.update(1, to=NEWER)
     assert not workers.differing
+
+
+def test_restart_undoes_an_update_of_a_worker_with_a_fixed_seed_and_no_startup_time() -> None:
+    histories = {0: WeightsHistory(), 1: WeightsHistory()}
+
+    def show(group: int, current: Weights, begins_epoch: bool) -> None:
+        info = {"model_path": current.path, "weight_version": current.version, "random_seed": 42}
+        histories[group].observe(Sighting.of(ModelInfo(current.path), info), begins_epoch)
+
+    for current, group in itertools.product((OLD, NEW), histories):
+        show(group, current, begins_epoch=current == OLD)
+    show(1, OLD, begins_epoch=True)
+    assert weights.differences(histories) == {1: weights.Difference(NEW, is_outdated=True)}
 
 
 def test_new_pod_with_the_weights_of_the_flags_is_outdated(workers: Workers) -> None:

@@ -34,13 +34,15 @@ class Sighting(NamedTuple):
     at_launch: Weights
     #: see `process_of`
     process: str
+    #: whether the next start has the same `process` if --random-seed is set
+    may_repeat_process: bool = False
 
     @classmethod
     def of(cls, model: ModelInfo, info: ServerInfo) -> Sighting:
         at_launch = Weights(info["model_path"], str(info.get("weight_version") or "default"))
         weights = Weights(model.model_path, str(model.weight_version or at_launch.version))
         is_one_server = model.tokenizer_path in (None, info.get("tokenizer_path"))  # a name may lead to several
-        return cls(weights, at_launch if is_one_server else weights, process_of(info))
+        return cls(weights, at_launch if is_one_server else weights, process_of(info), not info.get("startup_time"))
 
 
 class WeightsHistory:
@@ -74,6 +76,7 @@ class WeightsHistory:
         before, is_same_process = self.current, seen.process == self._process
         self._process = seen.process
         may_have_restarted = not is_same_process if seen.process else begins_epoch or seen.weights in self.left
+        may_have_restarted |= seen.may_repeat_process and begins_epoch and seen.weights in self.left
         if before is None or (may_have_restarted and seen.weights == seen.at_launch):
             self._restart(seen)
         elif seen.weights != before:
