@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,8 @@ from kevlar_testing.fakes.relay_world import eventually
 from kevlar_testing.net import balancer
 from kevlar_testing.net.worker_proxies import NOT_FOUND, UNAVAILABLE, Reply, worker_proxy
 from sglang_kevlar.router.workers import model_info, monitor, source, worker_channel
+from sglang_kevlar.router.workers.http import WorkerHttp
+from sglang_kevlar.router.workers.probe import NotReadyError
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
@@ -225,11 +227,24 @@ async def test_long_response_outlasts_a_rate_limit_on_polls_and_probes(fleet) ->
         assert await result == RIGHT and ours.tries == [1] and not ours.failovers
 
 
+async def test_worker_joins_behind_a_rate_limit_that_allows_no_burst(monkeypatch) -> None:
+    monkeypatch.setattr(model_info, "THROTTLED_INTERVAL_S", 0.0)
+    async with server() as worker, worker_proxy("mock", worker.url) as proxy:
+        proxy.reply, proxy.is_intercepted = Reply(429), lambda path: len(proxy.intercepted) < 2
+        worker.update_weights("/models/new", "v2")
+        with closing(WorkerHttp(proxy.url, None)) as http:
+            assert (await model_info.model_info(http, {"model_path": "m"})).weight_version == "v2"
+            proxy.is_intercepted = lambda path: True
+            with pytest.raises(NotReadyError, match="status 429"):
+                await model_info.model_info(http, {"model_path": "m"})
+
+
 @slow
-async def test_worker_serves_behind_a_proxy_that_does_not_forward_model_info(fleet) -> None:
+@pytest.mark.parametrize("reply", [NOT_FOUND, Reply(403), MISROUTED["login-page"]], ids=["404", "403", "page"])
+async def test_worker_serves_behind_a_proxy_that_does_not_forward_model_info(fleet, reply: Reply) -> None:
     async with fleet(1, behind=behind(), restart_backoff=0.01) as ours:
         (proxy,) = ours.proxies
-        proxy.reply, proxy.is_intercepted = NOT_FOUND, lambda path: path.endswith("model_info")
+        proxy.reply, proxy.is_intercepted = reply, lambda path: path.endswith("model_info")
         ours.failover.worker_groups.kill(0, 1, "a test")
         await eventually(lambda: proxy.intercepted.count("/model_info") > 4)
         await eventually(lambda: status_of(ours)["state"] == "ready")

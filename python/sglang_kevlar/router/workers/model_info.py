@@ -38,6 +38,10 @@ SAMPLES = 16
 SAMPLE_INTERVAL_S = 30.0
 #: So many of the responses to the last polls are remembered. One that comes back suggests several servers.
 MAX_EARLIER_POLLS = 8
+#: A probe's requests follow each other at once, so a proxy's rate limit may refuse the last one in each probe. It is
+#: sent so many times, at this interval.
+THROTTLED_TRIES = 5
+THROTTLED_INTERVAL_S = 1.0
 
 
 class ModelInfo(msgspec.Struct, frozen=True):
@@ -68,10 +72,19 @@ class ModelInfo(msgspec.Struct, frozen=True):
         return self.tokenizer_path == before.tokenizer_path and self.has_architecture_of(before)
 
 
+def may_be_blocked(status: int, content: Any) -> bool:
+    """Whether a proxy that forwards only some routes may answer ``/model_info`` so: with a refusal, or another page."""
+    return status < 500 and status != 429 and ModelInfo.of(status, content) is None
+
+
 async def model_info(http: WorkerHttp, info: ServerInfo) -> ModelInfo:
     """``info``: the worker's, which stands in if a proxy does not forward the route. Raises NotReadyError, OSError."""
-    status, content = await http.ask(*MODEL_INFO_PATHS, seconds=PROBE_TIMEOUT_S)
-    model = ModelInfo.of(200, info) if status == 404 else ModelInfo.of(status, content)
+    for _ in range(THROTTLED_TRIES):
+        status, content = await http.ask(*MODEL_INFO_PATHS, seconds=PROBE_TIMEOUT_S)
+        if status != 429:
+            break
+        await asyncio.sleep(THROTTLED_INTERVAL_S)
+    model = ModelInfo.of(200, info) if may_be_blocked(status, content) else ModelInfo.of(status, content)
     if model is None:
         raise NotReadyError(f"answers GET {MODEL_INFO_PATHS[0]} with status {status}, and not as SGLang does")
     return model

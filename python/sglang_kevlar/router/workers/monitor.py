@@ -30,7 +30,7 @@ from sglang_kevlar.router.workers import health, own_trouble
 from sglang_kevlar.router.workers.adapters import add_listed_adapters
 from sglang_kevlar.router.workers.addresses import is_unreachable
 from sglang_kevlar.router.workers.http import WorkerHttp
-from sglang_kevlar.router.workers.model_info import MODEL_INFO_PATHS, ModelInfo, ModelWatch
+from sglang_kevlar.router.workers.model_info import MODEL_INFO_PATHS, ModelInfo, ModelWatch, may_be_blocked
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.silence import WorkerPoll, WorkerSilence
 from sglang_kevlar.router.workers.stall_watch import IDLE_LOOK_INTERVAL_S, LOOK_INTERVAL_S, StallWatch, WorkerLook
@@ -346,7 +346,7 @@ class WorkerMonitor:
         url = self.http.url
         try:
             status, content = await self.http.ask(*MODEL_INFO_PATHS, seconds=POLL_TIMEOUT_S)
-            if status == 404 and await health.shows_server_info(self.http, POLL_TIMEOUT_S):
+            if may_be_blocked(status, content) and await health.shows_server_info(self.http, POLL_TIMEOUT_S):
                 return _Reply()
         except OSError as error:
             if cause := own_trouble.cause_of(error, url):
