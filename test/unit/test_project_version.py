@@ -55,8 +55,8 @@ def test_image_tag_is_the_current_version(name: str) -> None:
 def test_no_other_file_repeats_the_version() -> None:
     # Any numbered tag counts, so that a tag of an earlier release is found too.
     assert files_with("sglang-kevlar(:|, newTag: )[0-9]") == sorted(MANIFESTS)
-    # A page may say which version has made a change, or was measured.
-    found = files_with(rf"(^|[^0-9.]){re.escape(__version__)}($|[^0-9])", ":!*.md")
+    # A page may say which version has made a change, or was measured. The test cluster names a version of CNI.
+    found = files_with(rf"(^|[^0-9.]){re.escape(__version__)}($|[^0-9])", ":!*.md", ":!tools/cluster/nodes.py")
     assert found == sorted([VERSION_FILE, *MANIFESTS])
 
 
