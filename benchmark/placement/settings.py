@@ -1,4 +1,4 @@
-"""The settings of the comparison. All are below saturation."""
+"""The settings of the comparison. The best rule serves each below saturation."""
 
 from __future__ import annotations
 
