@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from sglang_kevlar.config import cli, command_help
+from sglang_kevlar.config import command_help
 from sglang_kevlar.runtime import engine_required
 from sglang_kevlar.runtime.launcher import signals
 
@@ -15,6 +15,8 @@ def run(argv: Sequence[str]) -> int:
     signals.exit_on_signal()  # this comes before the other imports, which take a while
     if "--version" not in argv and not command_help.is_requested(argv):
         engine_required.exit_without_engine()
+    from sglang_kevlar.config import cli
+
     is_dry_run, argv = cli.take_dry_run(argv)
     if is_dry_run:
         from sglang_kevlar.features import dry_run
