@@ -147,5 +147,15 @@ def first_free_file(pid: int) -> int:
     return next(number for number in range(len(used) + 1) if number not in used)
 
 
+def limit_without_pipes(pid: int) -> int:
+    """The highest limit of open files with which a supervisor can open no pipe.
+
+    `first_free_file` may be less than the number of descriptors that it polls. poll(2) then fails, which it never does
+    in a process that has only reached its limit.
+    """
+    used = set(map(int, os.listdir(f"/proc/{pid}/fd")))
+    return [number for number in range(len(used) + 2) if number not in used][1]
+
+
 def pid_of(report: GroupReportMessage, name: str) -> int:
     return next(member.pid for member in report.members if member.name == name)

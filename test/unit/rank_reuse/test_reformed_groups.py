@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kevlar_testing.fakes import member_behaviors
-from kevlar_testing.fakes.supervised_group import Group, first_free_file, pid_of
+from kevlar_testing.fakes.supervised_group import Group, limit_without_pipes, pid_of
 from kevlar_testing.processes import alive, state
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.group_messages import GroupReportMessage
@@ -179,7 +179,7 @@ def test_a_spare_replaces_the_crashed_rank(group: Group) -> None:
     eventually(lambda: set(spares()) == set(RANKS))
     # Neither does a spare that cannot be replaced because the machine is out of resources.
     limit = resource.prlimit(group.process.pid, resource.RLIMIT_NOFILE)
-    resource.prlimit(group.process.pid, resource.RLIMIT_NOFILE, (first_free_file(group.process.pid), limit[1]))
+    resource.prlimit(group.process.pid, resource.RLIMIT_NOFILE, (limit_without_pipes(group.process.pid), limit[1]))
     os.kill(spares()["rank0"], signal.SIGKILL)
     time.sleep(_SPARE_RETRY_S + 0.5)
     assert group.report(lambda r: True).phase == "ready" and group.process.poll() is None

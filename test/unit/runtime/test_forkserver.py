@@ -17,7 +17,7 @@ import pytest
 
 from kevlar_testing.fakes import member_behaviors, supervisor_behaviors, template_behaviors
 from kevlar_testing.fakes.behaviors import Behavior
-from kevlar_testing.fakes.supervised_group import Group, first_free_file, pid_of
+from kevlar_testing.fakes.supervised_group import Group, limit_without_pipes, pid_of
 from kevlar_testing.processes import alive
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.group_messages import GroupReportMessage
@@ -122,7 +122,7 @@ def test_a_fork_server_that_cannot_start_does_not_affect_members(group: Group) -
     limit = resource.prlimit(pid, resource.RLIMIT_NOFILE)
     os.kill(templates(group)[0], signal.SIGKILL)
     eventually(lambda: not alive(templates(group)[0]))
-    resource.prlimit(pid, resource.RLIMIT_NOFILE, (first_free_file(pid), limit[1]))
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit_without_pipes(pid), limit[1]))
     eventually(lambda: "cannot be started" in log(group))
     resource.prlimit(pid, resource.RLIMIT_NOFILE, limit)
     eventually(lambda: len(templates(group)) == 2)
