@@ -194,7 +194,8 @@ def test_an_ignored_sigquit_is_noticed():
 
 def test_a_hang_that_the_frontend_does_not_see_is_noticed(monkeypatch):
     monkeypatch.setattr(EpochWatch, "_observe_phases", lambda *_: None)
-    monkeypatch.setattr(EpochWatch, "_observe_passes", lambda *_: None)
+    monkeypatch.setattr(EpochWatch, "_observe_progress", lambda *_: None)
+    monkeypatch.setattr(EpochWatch, "_observe_device_waits", lambda *_: None)
     caught("in which somebody does not serve", Group, often={"hang": 5.0})
 
 

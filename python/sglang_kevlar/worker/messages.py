@@ -138,7 +138,7 @@ def intake_s(messages: Collection[Any], usual_s: float) -> float:
     """`Heartbeat.expected_s` of a scheduler that got these messages. ``usual_s``: that for requests of text."""
     if not all(isinstance(each, (*REQUESTS, io_struct.AbortReq)) for each in messages):
         return math.inf  # ranks on other nodes may still be busy with a control request
-    has_media = any(getattr(each, "mm_inputs", None) is not None for each in messages)
+    has_media = any(isinstance(each, REQUESTS) and each.mm_inputs is not None for each in messages)
     return 0.0 if has_media else usual_s
 
 

@@ -366,6 +366,7 @@ NOT_OF_SGLANG = {
     *("eos_token_id", "additional_stop_token_ids", "backend_tokenizer", "decoder", "chat_template"),
     *("cycle", "quantization_config", "num_hidden_layers", "num_key_value_heads", "<torch>", "<type(owner)>"),
     *("sparse_attention_config", "compress_ratios", "index_topk", "indexer_budget", "response_complete", "for_dp_rank"),
+    "reason",
 }
 
 
