@@ -144,7 +144,8 @@ def test_restart_loses_a_weight_update_and_an_adapter(workers, models: Path, tun
 
         workers[0].stop()
         workers[0].start()
-        wait_for(both, state="draining", weights_differ=True, epoch=2)
+        wait_for(both, state="draining", weights_differ=True)
+        epochs = [router.group(0)["epoch"] for router in both]  # a restart within the lease ends no epoch
         for router in both:
             assert {generate(router).json()["meta_info"]["weight_version"] for _ in range(12)} == {"v2"}
             assert "has other weights: since its restart" in router.log.read_text()
@@ -156,7 +157,8 @@ def test_restart_loses_a_weight_update_and_an_adapter(workers, models: Path, tun
 
         workers[0].wait_ready()
         admin(workers[0].url, "/update_weights_from_disk", model_path=str(tuned), weight_version="v2")
-        wait_for(both, state="ready", weights_differ=False, epoch=2)
+        wait_for(both, state="ready", weights_differ=False)
+        assert [router.group(0)["epoch"] for router in both] == epochs
         assert [statuses(router, 24, lora_path="a") for router in both] == [[200] * 24] * 2
         for router in both:
             refused = generate(router, lora_path="typo")
