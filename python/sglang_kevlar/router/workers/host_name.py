@@ -12,7 +12,7 @@ from sglang_kevlar.server import descriptors
 
 logger = logging.getLogger(__name__)
 
-#: A lookup that takes longer goes on, while connections use the last answer. It must fit into a poll's timeout.
+#: A lookup that takes longer continues, while connections use the last answer. It must fit into a poll's timeout.
 SLOW_LOOKUP_S = 0.2
 #: The resolver's answers that the name has no address. Its other errors say that it does not know.
 _NO_SUCH_NAME = (socket.EAI_NONAME, socket.EAI_NODATA)

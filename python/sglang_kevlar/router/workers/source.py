@@ -126,7 +126,7 @@ class ExternalWorkers(GroupSource):
         self._start_watch(g)
 
     def update(self, g: ExternalWorker, named: WorkerAddress) -> None:
-        """Give a worker another key or pod. Its epoch goes on, and its next request has the new key."""
+        """Give a worker another key or pod. It keeps its epoch, and its next request has the new key."""
         g.named = named
         g.http.use_keys(named.key, admin_key_of(named, self._args))
 
