@@ -19,7 +19,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from kevlar_testing.clients.kills import Kills, Watched
+from kevlar_testing.clients.kills import RETURN_TIMEOUT_S, Kills, Watched
 from kevlar_testing.clients.trainers import (
     Areal,
     Broadcaster,
@@ -68,7 +68,7 @@ def run(kind: type[Trainer], models: list[Path], folder: Path, pause: float = 2.
         print(f"{len(trainer.samples)} samples; {trainer.aborted} answers aborted, {trainer.repeated} calls sent again")
 
 
-@pytest.mark.timeout(7200)
+@pytest.mark.timeout(500 + 35 * STEPS)
 @pytest.mark.parametrize(
     "kind",
     [
@@ -120,6 +120,31 @@ def test_weight_update_group_survives_rank_and_frontend_crashes(
     killed: list[int] = []
     with server:
         samples = asyncio.run(train())
+        assert LogprobVerifier(server.url, checkpoints).check(samples)
+
+
+@pytest.mark.slow
+def test_a_group_returns_while_the_trainer_updates_without_a_break(
+    models: Path, other_weights: Path, tmp_path: Path
+) -> None:
+    checkpoints = [models / "llama-f32", other_weights]
+
+    async def train() -> list[Sample]:
+        trainer = Broadcaster(server.url, checkpoints, tmp_path, 0)
+        await trainer.step()
+        epoch = server.group(1)["epoch"]
+        server.kill(1)
+        deadline = time.monotonic() + RETURN_TIMEOUT_S
+        while (group := server.group(1))["epoch"] == epoch or group["state"] != "ready":
+            assert time.monotonic() < deadline, group
+            await trainer.update()
+        await trainer.post("/kevlar/groups/0/drain")
+        await trainer.step()
+        return trainer.samples
+
+    with Server(checkpoints[0], tmp_path / "log", "--weight-version", "0", *FLAGS) as server:
+        samples = asyncio.run(train())
+        assert (tmp_path / "log").read_text().count("A weight update waits") == 1
         assert LogprobVerifier(server.url, checkpoints).check(samples)
 
 

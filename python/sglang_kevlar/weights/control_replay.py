@@ -120,6 +120,8 @@ class ReplayingControlRequests(ControlRequests):
     async def ready(self, name: str, request: Any) -> None:
         """Wait until the request can be sent. Raises HTTPException 400 if the groups would not survive it."""
         await super().ready(name, request)
+        if changes_weights(request) and not self._changes.update_open:
+            await self._transfers.wait_for_overtaken()
         if isinstance(request, InitWeightsUpdateGroupReqInput):
             await self._wait_for_groups(name, self.update_groups.needed(request))
             for channel in self._up_to_date().values():

@@ -2,7 +2,8 @@
 
 This is needed after an update that only running processes received (`weights.update_log`): the new weights are not on
 disk. A transfer is valid only if no other update was in progress when it began, and none arrived before it ended.
-Otherwise the copy could be a mix of two versions.
+Otherwise the copy could be a mix of two versions. A trainer that updates more often than a copy takes would thus keep
+the group out of service for good. So once an update has overtaken a copy, the next update waits for the next copy.
 """
 
 from __future__ import annotations
@@ -33,6 +34,14 @@ logger = logging.getLogger(__name__)
 RETRY_INTERVAL_S = 0.2
 #: how long a group may take to reply, in addition to the time for the transfer itself
 REPLY_GRACE_S = 40.0
+#: The longest that an update waits for a copy. It is well below the ten minutes after which a trainer's NCCL gives up.
+MAX_UPDATE_DELAY_S = 120.0
+#: how often a waiting update checks whether the copy is over
+POLL_INTERVAL_S = 0.05
+
+
+def _is_catching_up(channel: Channel) -> bool:
+    return not channel.closed and not channel.lifecycle.is_up_to_date
 
 
 @dataclass(eq=False)
@@ -50,6 +59,8 @@ class WeightTransfers:
     def __post_init__(self) -> None:
         self._one_at_a_time = asyncio.Lock()
         self._pending: dict[GroupEpoch, tuple[str, asyncio.Future[Any]]] = {}
+        #: the groups for which the next update waits
+        self._overtaken: dict[GroupEpoch, Channel] = {}
 
     def answer(self, member: GroupEpoch, reply: Any) -> bool:
         """Handle a group's reply. Returns False if the reply does not belong to a transfer."""
@@ -61,9 +72,25 @@ class WeightTransfers:
         return True
 
     def group_lost(self, member: GroupEpoch) -> None:
+        self._overtaken.pop(member, None)
         _, future = self._pending.get(member, ("", None))
         if future is not None and not future.done():
             future.set_exception(ConnectionError("it was lost"))
+
+    async def wait_for_overtaken(self) -> None:
+        """Delay an update that is about to begin, until the groups whose copy an earlier update has overtaken serve.
+
+        A copy that takes too long delays only this one update.
+        """
+        behind = dict(self._overtaken)
+        limit = min(MAX_UPDATE_DELAY_S, self.timeout / 2)
+        deadline = clock.monotonic() + limit
+        for channel in filter(_is_catching_up, behind.values()):
+            logger.info("A weight update waits up to %g s, until %s has copied the weights.", limit, channel.lifecycle)
+        while any(map(_is_catching_up, behind.values())) and clock.monotonic() < deadline:
+            await asyncio.sleep(POLL_INTERVAL_S)
+        for member in behind:
+            self._overtaken.pop(member, None)
 
     async def bring(self, channel: Channel) -> tuple[str, str | None]:
         """Copy a serving group's weights into this group. Returns their name and None, or "" and why the copy failed.
@@ -74,6 +101,7 @@ class WeightTransfers:
         async with self._one_at_a_time:
             deadline = clock.monotonic() + self.timeout
             failed: set[GroupEpoch] = set()
+            was_overtaken = False
             why = "no worker group that has them serves"
             if any(other.lifecycle.reduced for other in self.groups.channels.values()):
                 why += " in the same layout"
@@ -95,6 +123,9 @@ class WeightTransfers:
                 changed = content != self.changes.content
                 outcome: TransferOutcome = "changed" if changed or busy else "done" if reason is None else "failed"
                 self.metrics.weight_transfer(outcome, size, clock.monotonic() - began)
+                if outcome == "changed" and not was_overtaken and not channel.closed:
+                    was_overtaken = True
+                    self._overtaken[channel.group, channel.epoch] = channel
                 if changed:
                     failed.clear()
                     why = "the weights are being changed"

@@ -16,6 +16,9 @@ from kevlar_testing.plugins import lockstep
 
 #: How many kills may miss the program's requests before the test gives up.
 TRIES = 6
+#: The same for a trainer, which pauses or aborts most of its requests.
+MAX_MISSES = 50
+RETURN_TIMEOUT_S = 120.0
 LOGPROB_TOLERANCE = 1e-3
 
 
@@ -45,7 +48,7 @@ class Watched:
     def whole(self) -> bool:
         return all(group["state"] == "ready" for group in self.status()["groups"])
 
-    def wait_all_ready(self, timeout: float = 120.0) -> None:
+    def wait_all_ready(self, timeout: float = RETURN_TIMEOUT_S) -> None:
         deadline = time.monotonic() + timeout
         while not self.whole():
             assert time.monotonic() < deadline, f"a group is not back: {self.status()['groups']}"
@@ -87,6 +90,7 @@ class Kills(threading.Thread):
         self._watched, self._pause, self._random = watched, pause, random.Random(seed)
         self._end = threading.Event()
         self.count = 0
+        self._killed_at = time.monotonic()
 
     def run(self) -> None:
         while not self._end.wait(self._pause * self._random.uniform(0.5, 1.5)):
@@ -97,11 +101,19 @@ class Kills(threading.Thread):
     def _kill_busiest(self) -> bool:
         group = self._watched.busiest()
         has_killed = bool(group["running"]) and self._watched.whole() and self._watched.kill(group)
-        self.count += has_killed
+        if has_killed:
+            self.count += 1
+            self._killed_at = time.monotonic()
         return has_killed
 
     def has_migrated_a_request(self) -> bool:
-        return self._watched.redirected() > 0
+        """Fails if the faults have ceased, because the caller would wait forever."""
+        if self._watched.redirected() > 0:
+            return True
+        assert self.count <= MAX_MISSES, f"none of {self.count} kills has migrated a request"
+        is_overdue = time.monotonic() > self._killed_at + RETURN_TIMEOUT_S
+        assert not is_overdue or self._watched.whole(), f"a group is not back: {self._watched.status()['groups']}"
+        return False
 
     def __enter__(self) -> Kills:
         self.start()

@@ -341,6 +341,22 @@ def test_update_from_disk_recovers_a_group_whose_donor_was_lost() -> None:
     play(script)
 
 
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_an_update_waits_for_an_overtaken_copy_unless_it_is_part_of_an_open_update(is_open: bool) -> None:
+    w = World()
+    w.channel(0)
+    w.changes.record(live())
+    preparing = await begin(w.control.prepare(w.channel(1, up_to_date=False)))
+    w.changes.record(BeginWeightUpdateReqInput() if is_open else live())
+    w.answer(0, ServeWeightsReqOutput(ticket=w.sent[-1][1].ticket, success=False, message="they change", busy=True))
+    await steps()
+    assert (await begin(w.control.ready("flush", FlushCacheReqInput()))).done()
+    update = await begin(w.control.ready("live", live()))
+    assert update.done() is is_open
+    w.lose(1)
+    await asyncio.wait([preparing, update])
+
+
 def test_recovery_update_that_cannot_be_loaded_changes_nothing() -> None:
     async def script(w: World) -> None:
         w.changes.record(live())

@@ -20,7 +20,7 @@ from sglang_kevlar.weights.messages import (
     ServeWeightsReq,
     ServeWeightsReqOutput,
 )
-from sglang_kevlar.weights.peer_copy import REPLY_GRACE_S, WeightTransfers
+from sglang_kevlar.weights.peer_copy import POLL_INTERVAL_S, REPLY_GRACE_S, WeightTransfers
 from sglang_kevlar.weights.update_log import UpdateLog
 
 TIMEOUT = 60.0
@@ -235,6 +235,51 @@ def test_transfer_times_out_under_continuous_updates() -> None:
         assert content == "" and "being changed" in str(reason)
         assert TIMEOUT <= world.loop.time() - began <= TIMEOUT + 2 * WORK
         assert set(world.counted) == {"changed"}
+
+    play(script)
+
+
+async def train(world: World, delays: list[float]) -> None:
+    """Update the weights three times as often as a copy takes, and record how long each update was delayed."""
+    while True:
+        await asyncio.sleep(WORK / 3)
+        began = world.loop.time()
+        await world.transfers.wait_for_overtaken()
+        if world.loop.time() > began:
+            delays.append(world.loop.time() - began)
+        world.update()
+
+
+def test_a_group_catches_up_with_a_trainer_that_updates_more_often_than_a_copy_takes() -> None:
+    async def script(world: World) -> None:
+        world.start(0)
+        world.start(1, serving=False)
+        trainer = asyncio.ensure_future(train(world, delays := []))
+        assert await world.bring(1) == (world.weights[0], None)
+        await asyncio.sleep(WORK)  # the other updates are replayed to it
+        assert world.weights[1] == world.changes.content
+        world.channels[1].lifecycle.join()
+        await asyncio.sleep(10 * WORK)
+        trainer.cancel()
+        assert world.counted[-1] == "done" and len(world.counted) <= 3
+        assert len(delays) == 1 and delays[0] <= 3 * WORK + POLL_INTERVAL_S
+
+    play(script)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_copy_that_hangs_delays_one_update_for_a_bounded_time(is_lost: bool) -> None:
+    async def script(world: World) -> None:
+        world.start(0)
+        world.start(1, serving=False)
+        trainer = asyncio.ensure_future(train(world, delays := []))
+        world.loop.call_later(1.1 * WORK, world.silent.add, 1)
+        if is_lost:
+            world.loop.call_later(5 * WORK, world.lose, 1)
+        assert (await world.bring(1))[1] is not None
+        await asyncio.sleep(10 * WORK)
+        trainer.cancel()
+        assert delays == [pytest.approx(4 * WORK if is_lost else TIMEOUT / 2, abs=WORK / 2)]
 
     play(script)
 
