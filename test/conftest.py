@@ -36,7 +36,7 @@ os.environ.setdefault("SGLANG_ENABLE_RUNNING_REQS_CHECK", "1")
 httpx.create_ssl_context = httpx_transports.create_ssl_context = functools.cache(httpx.create_ssl_context)
 
 PLUGINS = ("tiers", "async_tests", "alone", "lockstep", "shared_servers", "leftovers", "disturbances", "durations")
-PLUGINS += ("selection", "resumable_run", "totals")
+PLUGINS += ("selection", "resumable_run", "totals", "unfinished")
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:

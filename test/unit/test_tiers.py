@@ -22,7 +22,7 @@ pytestmark = pytest.mark.gate
 ROOT = Path(__file__).parents[2]
 SAMPLES = Path(__file__).with_name("tier_samples")
 OURS = ("tiers", "async_tests", "alone", "lockstep", "shared_servers", "leftovers", "disturbances", "durations")
-OURS += ("selection", "resumable_run", "totals")
+OURS += ("selection", "resumable_run", "totals", "unfinished")
 PLUGINS = (*(f"kevlar_testing.plugins.{name}" for name in OURS), "_hypothesis_pytestplugin", "xdist.plugin")
 
 
@@ -238,6 +238,12 @@ def test_the_closing_line_of_a_second_run_counts_both_runs(run, workers):
     assert counts(run("test_fixable.py", *options)) == {"passed": 2, "failed": 1, "error": 1}
     done = run("test_markers.py", "--tier", "slow", *options)
     assert re.fullmatch(r"=+ 1 failed, 4 passed, 1 error in [\d.]+s =+", done.stdout.splitlines()[-1]), done.stdout
+
+
+def test_an_interrupted_run_names_the_test_that_was_running(run, tmp_path):
+    shutil.copy(SAMPLES / "interrupted" / "hangs.py", tmp_path / "test_hangs.py")
+    unfinished = re.findall(r"Unfinished after \d+ s: (.*)", run("test_hangs.py").stdout)
+    assert unfinished == ["test_hangs.py::test_is_interrupted"]
 
 
 @pytest.mark.parametrize("shard", ["0/2", "3/2", "2"])
