@@ -94,6 +94,8 @@ class Server:
 
     def _to_command_error(self, error: urllib.error.HTTPError, path: str) -> CommandError:
         message = _message(error)
+        if error.code == 403 and message:  # no key would help
+            return AuthenticationError(f"{self.url}: {message}")
         if error.code in (401, 403):
             return AuthenticationError(f"{self.url}: the key is missing or wrong for {path.partition('?')[0]}")
         if message is None and error.code == 404:
@@ -105,7 +107,9 @@ class Server:
 def _message(error: urllib.error.HTTPError) -> str | None:
     """Return the message of an SGLang-Kevlar error response, or None for any other body."""
     try:
-        message = json.loads(error.read(_MAX_BYTES))["error"]["message"]
+        details = json.loads(error.read(_MAX_BYTES))["error"]
+        is_from_key_check = error.code == 403 and isinstance(details, str)
+        message = details if is_from_key_check else details["message"]
     except (OSError, ValueError, LookupError, TypeError):
         return None
     return message if isinstance(message, str) else None

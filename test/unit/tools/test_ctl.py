@@ -280,6 +280,13 @@ def test_each_command_has_its_own_default_grace_period(fake: Fake) -> None:
     assert (fake.bodies[0]["deadline"], fake.bodies[0]["model_path"]) == (600.0, os.getcwd())
 
 
+def test_a_server_without_an_admin_key_names_the_remedy_for_its_403(fake: Fake) -> None:
+    refusal = "Admin routes are off: this server has no admin key. Start the server with --admin-api-key KEY."
+    fake.act = lambda path: (403, {"error": refusal})
+    with pytest.raises(AuthenticationError, match=refusal):
+        Server(fake.url, None, None).maintain(0, "undrain")
+
+
 def test_each_kind_of_error_has_its_own_exit_status(fake: Fake) -> None:
     fake.keys = ("user", "admin")
     refused = ctl(fake, "status")
