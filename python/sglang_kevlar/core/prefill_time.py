@@ -65,8 +65,8 @@ class PrefillTime:
         self.parity_tokens: float = DEFAULT_PARITY_TOKENS
         self._short: deque[_Sample] = deque(maxlen=SAMPLES)
         self._long: deque[_Sample] = deque(maxlen=SAMPLES)
-        #: the tokens and microseconds of the last load report
-        self._totals: tuple[int, int] | None = None
+        #: the tokens and microseconds of the last load report. The first report has all prefills since the start.
+        self._totals = 0, 0
         self._has_compiled = False
 
     def on_prefill(self, prefill: Prefill, seconds: float) -> None:
@@ -91,7 +91,7 @@ class PrefillTime:
         tokens = sum(load.total_prefill_uncached_tokens for load in loads)
         busy_us = sum(load.total_prefill_busy_us for load in loads)
         before, self._totals = self._totals, (tokens, busy_us)
-        if before is not None and tokens - before[0] >= MIN_PREFILL_TOKENS:
+        if tokens - before[0] >= MIN_PREFILL_TOKENS:
             if self._has_compiled:  # the first large prefill may compile kernels
                 self.on_prefill(Prefill(tokens - before[0]), (busy_us - before[1]) / 1e6)
             self._has_compiled = True

@@ -56,6 +56,13 @@ def test_load_reports_count_after_the_first_large_prefill_and_not_across_a_resta
     assert predicted(model, Prefill(1000)) == pytest.approx(0.5)
 
 
+def test_a_large_prefill_before_the_first_load_report_has_compiled_the_kernels() -> None:
+    model = PrefillTime()
+    for tokens, seconds in ((2000, 60.0), (6000, 62.0)):
+        model.on_load_reports([report(tokens, seconds)])
+    assert model.usual_token_s == pytest.approx(2.0 / 4000)
+
+
 def test_a_chunk_that_overlaps_the_previous_one_is_timed_from_its_result() -> None:
     pace, times, now = Pace(parameters=8e9, weight_bytes=16e9), PassTimes(), 0.0
     for chunk in range(13):
