@@ -56,11 +56,22 @@ def beside_streams(now: float, prompt: int, **fields: Any) -> WorkerLook:
     return WorkerLook(tokens(now), frozen(now), True, {"a": prompt} if now >= HANGS_AT else {}, **fields)
 
 
+def decoding(now: float, **fields: Any) -> RankLoad:
+    """A full rank with a queue of four."""
+    return report(now, num_running_reqs=4, num_waiting_reqs=4, decode_moments=[30 * int(now), 0, int(now)], **fields)[0]
+
+
 @pytest.mark.parametrize(
     ("look_at", "after_s"),
     [
         pytest.param(lambda now: WorkerLook(tokens(now), frozen(now), True), 3, id="decode"),
         pytest.param(lambda now: WorkerLook(tokens(now), report(now), True), 3, id="detokenizer"),
+        pytest.param(lambda now: WorkerLook(tokens(now), [decoding(now)], True, streamed=5), 4, id="detokenizer-queue"),
+        pytest.param(
+            lambda now: WorkerLook(tokens(now), frozen(now, num_waiting_uncached_tokens=8000), True),
+            10,
+            id="prefill-of-a-retracted-stream",
+        ),
         pytest.param(lambda now: WorkerLook(tokens(now), [], True), 3, id="no-load-report"),
         pytest.param(lambda now: WorkerLook(0, frozen(now)), 3, id="idle-loop"),
         pytest.param(lambda now: beside_streams(now, 2000, prefill_token_s=TOKEN_S), 3, id="prefill"),
@@ -98,6 +109,12 @@ def test_a_worker_stalls_after_the_time_that_its_work_allows(look_at, after_s: f
         ),
         pytest.param(lambda now: WorkerLook(0, report(now, num_waiting_reqs=1), True), False, id="retracted"),
         pytest.param(lambda now: WorkerLook(0, report(now, num_waiting_uncached_tokens=9), True), False, id="chunks"),
+        pytest.param(lambda now: WorkerLook(0, [decoding(now)], True, streamed=4), False, id="only-others-decode"),
+        pytest.param(
+            lambda now: WorkerLook(0, [decoding(0), decoding(now, dp_rank=1)], True, streamed=9),
+            False,
+            id="only-another-rank-decodes",
+        ),
         pytest.param(lambda now: WorkerLook(tokens(now), report(now), True), True, id="a-parser-holds-output"),
         pytest.param(lambda now: WorkerLook(tokens(now), frozen(now), True, may_stall=False), False, id="paused"),
         pytest.param(lambda now: WorkerLook(int(now / 2.5), report(now / 40), True), False, id="slow-steps"),
@@ -105,6 +122,14 @@ def test_a_worker_stalls_after_the_time_that_its_work_allows(look_at, after_s: f
 )
 def test_silence_with_a_reason_is_no_stall(look_at, passes_probes: bool) -> None:
     assert watch_until_stalled(look_at, passes_probes)[0] == math.inf
+
+
+def test_a_queue_that_advances_does_not_end_the_stall_of_a_detokenizer() -> None:
+    _, watch = watch_until_stalled(lambda now: WorkerLook(tokens(now), [decoding(now)], True, streamed=5))
+    watch.look(WorkerLook(tokens(HANGS_AT), [decoding(20)]), 20)
+    assert watch.stall is not None
+    watch.look(WorkerLook(tokens(HANGS_AT) + 1, [decoding(21)]), 21)
+    assert watch.stall is None
 
 
 def test_a_stall_outlasts_its_streams_and_ends_with_a_token() -> None:
@@ -169,6 +194,25 @@ async def test_a_question_about_a_worker_is_no_reason_for_a_probe(
         assert monitor._look_at(channel).has_requests
         ours.workers[0].silent = False
         assert await result == RIGHT and (await question.end()).status == 200
+
+
+@pytest.mark.io
+async def test_a_request_that_began_and_ended_between_two_polls_is_not_taken_for_another_clients(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with fleets("relay", tmp_path, monkeypatch)(count=1) as ours:
+        channel, monitor = ours.failover.groups.channels[0], ours.failover.worker_groups.sources[0]._monitors[0]
+        set_loads = channel.set_loads
+        monkeypatch.setattr(channel, "set_loads", lambda _: None)  # the test gives the reports
+
+        def is_shared_after_report(timestamp: int) -> bool:
+            set_loads([{"timestamp": timestamp, "num_running_reqs": 1}])
+            channel.report_queues(channel.running)
+            return monitor._look_at(channel).is_shared
+
+        assert await ours.ask(tokens=2) == RIGHT
+        await eventually(lambda: not channel.running)
+        assert [is_shared_after_report(timestamp) for timestamp in (1, 1, 2)] == [False, False, True]
 
 
 def fleet_of(mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:

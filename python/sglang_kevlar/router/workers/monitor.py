@@ -251,11 +251,12 @@ class WorkerMonitor:
             has_streams=channel.has_streams,
             prompts=channel.prompt_tokens,
             has_media=any(rid in channel.prompt_tokens for rid in channel.with_media),
-            is_shared=channel.lifecycle.foreign_requests > 0,
+            is_shared=channel.is_shared,
             is_probed=self.probe is not None and not self.probe.done(),
             prefill_token_s=channel.lifecycle.prefill_time.usual_token_s,
             may_stall=not (is_unseen or self._says_unready or self._is_excused),
             has_requests=channel.runs_model,
+            streamed=channel.streamed,
         )
 
     def _interval_s(self, silent_for: float) -> float:

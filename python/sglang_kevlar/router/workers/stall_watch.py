@@ -1,8 +1,9 @@
 """Notices within seconds that an external worker has stalled (`core.stall`). `silence` gives the verdict much later.
 
 Output is progress. So is a new load report, unless the worker owes a token and has no backlog that would explain the
-wait: then its scheduler runs, and its detokenizer may hang. A parser that holds output back looks the same, so a worker
-has stalled only if it does not answer a probe either. Nothing here reads a clock or a socket.
+wait, or decodes a stream in vain: then its scheduler runs, and its detokenizer may hang. A parser that holds output
+back looks the same, so a worker has stalled only if it does not answer a probe either. Nothing here reads a clock or a
+socket.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import NamedTuple
 from sglang_kevlar.core.prefill_time import MIN_PREFILL_TOKENS, tail_cost
 from sglang_kevlar.core.stall import MIN_STALL_S, Stall, stall_limit_s
 from sglang_kevlar.core.step_times import StepCounters
+from sglang_kevlar.router.workers.queue_signs import FRESH_DECODE_STEPS
 from sglang_kevlar.router.workers.silence import RankLoad
 
 #: seconds between two looks at a worker that has requests or is quiet, and at another one
@@ -60,6 +62,27 @@ class WorkerLook(NamedTuple):
     may_stall: bool = True
     #: whether this router has requests there that run the model
     has_requests: bool = True
+    #: how many requests get each token as it is generated, with those that have had none yet
+    streamed: int = 0
+
+
+class _LostOutput:
+    """Whether a worker has decoded a stream since its last output. No backlog explains such a silence."""
+
+    def __init__(self) -> None:
+        self.is_seen = False
+        #: the decode steps of each DP rank in the first report after which a stream was outside the queue
+        self._first_steps: dict[int, float] = {}
+
+    def on_report(self, seen: WorkerLook) -> None:
+        if seen.streamed <= sum(load.num_waiting_reqs for load in seen.loads):
+            self._first_steps.clear()  # the streams may all have been retracted
+            return
+        steps = {load.dp_rank: (load.decode_moments or [0])[0] for load in seen.loads if load.num_running_reqs}
+        self._first_steps = steps | self._first_steps
+        # Any rank may have the streams.
+        fewest_steps = min((count - self._first_steps[rank] for rank, count in steps.items()), default=0)
+        self.is_seen |= fewest_steps >= FRESH_DECODE_STEPS
 
 
 class StallWatch:
@@ -81,6 +104,7 @@ class StallWatch:
         #: the watched seconds for which a probe has waited
         self._probed_s = 0.0
         self._outputs = 0
+        self._lost_output = _LostOutput()
         self._counters: StepCounters | None = None
         #: the mean decode step between the last two reports that have any
         self._step_s = 0.0
@@ -108,12 +132,14 @@ class StallWatch:
             self._timestamps = timestamps
             self._note_steps(StepCounters.of(seen.loads))
             self._note_prefilled(seen, has_backlog, now)
+        self._note_lost_output(seen, has_new_report)
 
         owes_token = seen.has_streams or seen.is_probed or self.needs_probe
+        is_explained = not owes_token or (has_backlog and not self._lost_output.is_seen)
         if seen.outputs != self._outputs:
             self._outputs = seen.outputs
             self._on_progress(seen, self.quiet_s, now)
-        elif has_new_report and (has_backlog or not owes_token):
+        elif has_new_report and is_explained:
             self._on_progress(seen, self.quiet_s - REPORT_INTERVAL_S, now)
         elif self.stall is None and not (seen.may_stall and (owes_token or any(timestamps))):
             self._on_progress(seen, 0.0, now)  # nothing would show progress
@@ -135,6 +161,13 @@ class StallWatch:
         self._certain_since = now + max(STEP_S, UNSEEN_STEPS * self._step_s)
         if not seen.has_streams:  # the scheduler may run on unseen until its next report is due
             self._certain_since += REPORT_INTERVAL_S + max(self._gaps_s)
+
+    def _note_lost_output(self, seen: WorkerLook, has_new_report: bool) -> None:
+        """A stall keeps its evidence when its streams have left."""
+        if seen.outputs != self._outputs or not (seen.has_streams or self.stall):
+            self._lost_output = _LostOutput()
+        elif has_new_report:
+            self._lost_output.on_report(seen)
 
     def _note_steps(self, counters: StepCounters | None) -> None:
         before, self._counters = self._counters, counters
@@ -160,7 +193,9 @@ class StallWatch:
 
     def _pass_s(self, seen: WorkerLook, prompts: list[int]) -> float:
         """How long the worker's next sign of progress may take; 0 if that is unknown."""
-        tokens = min(math.inf if seen.is_shared else sum(prompts), self._chunk_tokens if seen.loads else math.inf)
+        # Only the load report has the contexts of retracted requests, which are prefilled again.
+        waiting = max([sum(prompts), *(load.prefill_backlog for load in seen.loads)])
+        tokens = min(math.inf if seen.is_shared else waiting, self._chunk_tokens if seen.loads else math.inf)
         if tokens < MIN_PREFILL_TOKENS:
             return STEP_S
         if tokens == math.inf or not seen.prefill_token_s:

@@ -126,6 +126,10 @@ class WorkerChannel(QueuedChannel):
         #: The last load report of each of the worker's schedulers: without our queued probes, and parsed as it came.
         self.load_report: list[Any] = []
         self.loads: list[RankLoad] = []
+        #: Whether that report has more requests than we have had there at any time since the one before.
+        #: `GroupLifecycle.foreign_requests` is an estimate, which may count a request of ours between two polls.
+        self.is_shared = False
+        self._most_running = 0
 
     def assigns_shadow(self) -> bool:
         return False
@@ -140,7 +144,11 @@ class WorkerChannel(QueuedChannel):
 
     def set_loads(self, report: Any) -> None:
         """``report``: the member ``loads`` of the worker's ``/v1/loads``. Raises msgspec.ValidationError."""
-        self.loads, self.load_report, probes = msgspec.convert(report, list[RankLoad], strict=False), [], self._probes
+        loads = msgspec.convert(report, list[RankLoad], strict=False)
+        if loads != self.loads:
+            self.is_shared = sum(load.requests for load in loads) > self._most_running + self._probes
+            self._most_running = self.running
+        self.loads, self.load_report, probes = loads, [], self._probes
         for rank, load in zip(report, self.loads, strict=True):
             clients = max(0, load.num_waiting_reqs - probes)
             probes -= load.num_waiting_reqs - clients
@@ -201,6 +209,7 @@ class WorkerChannel(QueuedChannel):
     def _start(self, rid: str, coroutine: Coroutine[Any, Any, None]) -> None:
         task = self._runs[rid] = asyncio.get_running_loop().create_task(coroutine)
         task.add_done_callback(lambda _: self._forget(rid))
+        self._most_running = max(self._most_running, self.running)
 
     def _cancel(self, abort: Abort) -> list[str]:
         """Cancel the requests that an abort names. Returns their ids."""
@@ -350,6 +359,11 @@ class WorkerChannel(QueuedChannel):
     def has_streams(self) -> bool:
         """Whether a try gets each token as it is generated, and has had one."""
         return any(each.is_streamed and each.rid not in self.paused and each.outputs() for each in self._watches)
+
+    @property
+    def streamed(self) -> int:
+        """How many tries get each token as it is generated, with those that have had none yet."""
+        return sum(each.is_streamed and each.rid not in self.paused for each in self._watches)
 
     def report_silent(self, silent: Mapping[Any, float]) -> None:
         """``silent``: `silence.Verdict.silent`."""
