@@ -76,7 +76,7 @@ def test_the_build_context_has_only_what_is_needed() -> None:
     assert "*" in lines, "everything is left out but what is named"
     kept = {line[1:] for line in lines if line.startswith("!")}
     # The files that `pip install` reads, the SGLang compatibility check, and the version pins.
-    assert {"README.md", "pyproject.toml", "python", "scripts", "tools", "docker/install.sh"} == kept
+    assert {"LICENSE", "README.md", "pyproject.toml", "python", "scripts", "tools", "docker/install.sh"} == kept
 
 
 @pytest.mark.parametrize("has_cubins", [True, False])

@@ -98,6 +98,12 @@ def test_the_wheel_has_the_version_of_the_source_and_type_markers(wheel: Path) -
         assert {"sglang_kevlar/py.typed", "sglang_cpu/py.typed"} <= set(archive.namelist())
 
 
+def test_the_wheel_names_its_license_and_has_the_text(wheel: Path) -> None:
+    metadata = zipfile.Path(wheel, f"sglang_kevlar-{__version__}.dist-info/")
+    assert "License-Expression: Apache-2.0\n" in (metadata / "METADATA").read_text()
+    assert (metadata / "licenses/LICENSE").exists()
+
+
 def test_a_missing_pip_is_reported(bare: Environment) -> None:
     done = bare.run("sglang-kevlar", "install-engine", "--device", "cpu")
     assert done.returncode == 1 and "has no pip" in done.stderr and "ensurepip" in done.stderr

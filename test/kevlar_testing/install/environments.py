@@ -43,7 +43,7 @@ def build_wheel(folder: Path) -> Path:
     """Build from a copy of the sources, so that the working tree stays clean and the wheel has no stale files."""
     source = folder / "source"
     files = subprocess.run(
-        ["git", "ls-files", "-z", "--", "pyproject.toml", "README.md", "python"],
+        ["git", "ls-files", "-z", "--", "pyproject.toml", "LICENSE", "README.md", "python"],
         cwd=REPOSITORY,
         check=True,
         capture_output=True,
