@@ -82,14 +82,13 @@ def run(argv: Sequence[str]) -> int:
     why_relayed = why_standalone(cli.split_args(flags, given_flags.in_file(flags))[0].router_mode)
     if not why_relayed and "--version" not in given:
         engine_required.exit_without_engine()
-    if "--check" in argv:
+    if "--check" in argv and not is_dry_run:
         _check(flags, why_relayed)
         return 0
     for line in surprises(translation):
         output.log(line)
     if is_dry_run:
-        _dry_run(flags, why_relayed)
-        return 0
+        return _dry_run(flags, why_relayed)
     if why_relayed and "--version" not in given:
         return _run_standalone(flags, why_relayed)
     from sglang_kevlar.features import launcher
@@ -118,25 +117,43 @@ def _check(flags: Sequence[str], why_relayed: str) -> None:
         return
     from sglang_kevlar.router.workers import release
 
-    kevlar, upstream_flags = cli.split_args(flags)
+    kevlar, upstream_flags = cli.split_args(flags, given_flags.in_file(flags))
     flag_errors.exit_on_mistake(upstream_flags, needs_model=False)
     if (own := pins.installed_version()) is not None:
         for line in release.check(own, kevlar, given_flags.value(upstream_flags, "--api-key")):
             print(line)
 
 
-def _dry_run(flags: Sequence[str], why_relayed: str) -> None:
-    """Exit with a message if the router would certainly not start."""
+def _dry_run(flags: Sequence[str], why_relayed: str) -> int:
+    """Returns the exit status, or exits with 2 for an invalid flag."""
+    from sglang_kevlar.config.checks import LaunchRefusedError
+    from sglang_kevlar.features import preflight
     from sglang_kevlar.router.workers import tls
+    from sglang_kevlar.router.workers.discovery.kubernetes_api import why_not_in_cluster
 
-    kevlar, _ = cli.split_args(flags, given_flags.in_file(flags))
-    if problem := tls.problem(kevlar):
-        cli.refuse(problem)
-    tls.use(kevlar)
-    _check(flags, why_relayed)
+    kevlar, upstream_flags = cli.split_args(flags, given_flags.in_file(flags))
+    try:
+        if why_relayed:
+            _check(flags, why_relayed)
+            preflight.check_frontend(kevlar, upstream_flags)
+            tls.use(kevlar)
+            if problem := tls.problem(kevlar):
+                raise LaunchRefusedError(problem)
+        else:
+            from sglang_kevlar.features import dry_run
+
+            dry_run.check_router(flags)
+            _check(flags, why_relayed)  # asks the workers, with the certificates that have just been checked
+    except LaunchRefusedError as refusal:
+        print(f"sglang-kevlar: error: {refusal}", file=sys.stderr)
+        return EXIT_CONFIG
+    if kevlar.service_discovery and (problem := why_not_in_cluster()):
+        print(f"A dry run cannot tell whether this command would start in its pod. Here: {problem}.", file=sys.stderr)
+        return 0
     mode = f"relay mode ({why_relayed})" if why_relayed else "token mode"
     print(f"This command starts, in {mode}, {summary(kevlar, [], None)}.", file=sys.stderr)
     print("A dry run cannot tell whether the router will find its workers, and can serve their model.", file=sys.stderr)
+    return 0
 
 
 def _run_standalone(flags: Sequence[str], why_relayed: str) -> int:

@@ -12,7 +12,7 @@ import logging
 import os
 import sys
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
 import msgspec
@@ -23,8 +23,8 @@ from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs, KevlarArgs, LaunchP
 from sglang_kevlar.config.start_summary import summary
 from sglang_kevlar.core.causes import with_causes
 from sglang_kevlar.core.recovery import OFF, RESET, Obstacle, choose_recovery
-from sglang_kevlar.features import is_installed, preparation
-from sglang_kevlar.runtime.launcher import engine_environment, main, prepare, upstream_check
+from sglang_kevlar.features import is_installed, preflight, preparation
+from sglang_kevlar.runtime.launcher import engine_environment, listeners, main, prepare, upstream_check
 from sglang_kevlar.runtime.launcher.plugins import FrontendLaunch, PreparationPlugin, ResolvedLaunch
 
 #: Most servers have so many, and a dry run elsewhere says what they would hold.
@@ -57,6 +57,7 @@ def of_worker_group(flags: Sequence[str]) -> int:
         return EXIT_CONFIG
 
     def describe() -> list[str]:
+        preflight.check_run_dir(group.kevlar)
         plan, launch = _prepare(group.kevlar, group.upstream_argv, group.join_args(_LAUNCH_ID), left_open=[])
         starts = f"This command starts a worker group of {plan.layout.ranks} rank(s), with the frontend's flags"
         unknown = "A dry run cannot tell whether the frontend accepts this host's model files and packages"
@@ -67,8 +68,7 @@ def of_worker_group(flags: Sequence[str]) -> int:
 
 def _report(describe: Callable[[], list[str]], argv: Sequence[str]) -> int:
     """Print the sentences of ``describe``, or its refusal. Returns the exit status."""
-    with tempfile.TemporaryDirectory() as run_dir:
-        main.set_environment(Paths(run_dir))
+    with _launch_environment():
         try:
             _say(describe())
         except LaunchRefusedError as refusal:
@@ -80,6 +80,13 @@ def _report(describe: Callable[[], list[str]], argv: Sequence[str]) -> int:
     if not _is_frontend_only(argv) and _lacks_gpus(argv):
         _say(["This host has no GPU, so a dry run cannot tell what the command gets on GPUs. Repeat it on their host"])
     return 0
+
+
+@contextlib.contextmanager
+def _launch_environment() -> Iterator[None]:
+    with tempfile.TemporaryDirectory() as run_dir:
+        main.set_environment(Paths(run_dir))
+        yield
 
 
 def _say(sentences: Sequence[str]) -> None:
@@ -154,6 +161,11 @@ def prepared(argv: list[str]) -> tuple[LaunchPlan, ResolvedLaunch]:
     is_later_node = node is not None and node.rank > 0
     gets_model_from_others = kevlar.only_routes or (is_later_node and not given_flags.value(theirs, "--model-path"))
     flag_errors.exit_on_mistake(theirs, needs_model=not gets_model_from_others)
+    if not is_later_node:
+        preflight.check_frontend(kevlar, theirs)
+        preflight.check_run_dir(kevlar)
+    if kevlar.only_routes:
+        _check_without_workers(kevlar, theirs)
     if gets_model_from_others:
         raise _NeedsOtherHostError
     left_open = cli.left_open(given_flags.with_file(argv))
@@ -161,6 +173,23 @@ def prepared(argv: list[str]) -> tuple[LaunchPlan, ResolvedLaunch]:
         join = JoinArgs(frontends=[node.head], name="dry-run", host="dry-run", node=node)
         kevlar, theirs, left_open = msgspec.structs.replace(kevlar, worker_groups=1), [*theirs, *node.flags()], []
     return _prepare(kevlar, theirs, join, left_open)
+
+
+def check_router(flags: Sequence[str]) -> None:
+    """For a router in token mode. Raises LaunchRefusedError, or exits with 2 for an invalid flag."""
+    with _launch_environment(), contextlib.suppress(_NeedsOtherHostError):
+        prepared(removed_flags.translated(given_flags.with_canonical_names(flags)))
+
+
+def _check_without_workers(kevlar: KevlarArgs, theirs: list[str]) -> None:
+    """A router's preparation would wait for its first worker."""
+    listeners.require_port_for_registration(kevlar, listeners.known_listeners(kevlar, theirs))
+    if is_installed("router"):
+        from sglang_kevlar.router.token_mode.startup.preparation import set_up_access
+
+        set_up_access(kevlar, theirs)
+    engine_environment.prepare(theirs, only_routes=True)
+    prepare.check_without_model(kevlar, theirs)
 
 
 def _prepare(

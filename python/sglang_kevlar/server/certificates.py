@@ -69,6 +69,28 @@ def _version_of(path: str) -> object:
     return found.st_ino, found.st_size, found.st_ctime_ns
 
 
+def check_served(certfile: str | None, keyfile: str | None, password: str | None, ca_certs: str | None) -> None:
+    """Raises OSError if an HTTP server cannot use these values of the --ssl flags.
+
+    Uvicorn's errors name no file, and it would ask for the password of a key at the terminal.
+    """
+    if not certfile or not keyfile:
+        return
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        context.load_cert_chain(certfile, keyfile, password or "")
+    except OSError as error:
+        raise OSError(
+            f"--ssl-certfile {certfile} and --ssl-keyfile {keyfile} must be a certificate and its key in PEM format, "
+            f"and an encrypted key needs --ssl-keyfile-password: {error}"
+        ) from error
+    try:
+        if ca_certs:
+            context.load_verify_locations(ca_certs)
+    except OSError as error:
+        raise OSError(f"--ssl-ca-certs {ca_certs} cannot be used: {error}") from error
+
+
 def install(args: KevlarArgs, enable_ssl_refresh: bool) -> None:
     """A server follows SGLang's flag. A router needs none, unless it has peers, which know it by its certificate."""
     if enable_ssl_refresh or (args.only_routes and args.frontend_name is None):

@@ -81,7 +81,7 @@ def test_the_readmes_advice_to_add_dry_run_works_on_each_of_its_commands(models:
 
 
 def check(cases: dict[str, tuple[int, str]], models: Path) -> None:
-    values = {"model": models / "llama-f32", "closed": f"127.0.0.1:{free_port()}"}
+    values = {"model": models / "llama-f32", "closed": f"127.0.0.1:{free_port()}", "text": __file__}
     commands = [f"sglang_kevlar{case}".format(**values).split() for case in cases]
     results = dict(zip(cases, dry_runs(commands), strict=True))
     wrong = {
@@ -103,9 +103,38 @@ def test_a_dry_run_fails_where_the_launch_would_certainly_be_refused(models: Pat
         ".launch_server --model-path {model} --admin-port 30000": (EXIT_CONFIG, "--port is the same"),
         ".launch_server --model-path {model} --worker-groups 0": (2, "nothing would serve"),
         " router --router-mode relay --worker-urls http://{closed} --ca-cert-paths /no/such.pem": (2, "/no/such.pem"),
+        " router --router-mode relay --check --ca-cert-paths {text}": (EXIT_CONFIG, "cannot be used"),
+        " router --router-mode token --port 0": (2, "must not be 0"),
+        " serve {model} --listen 127.0.0.1:30000": (EXIT_CONFIG, "--listen 30000: --port is the same"),
         " worker-group --join {closed} --standby --prefill": (2, "cannot be used with --standby"),
     }
     check(cases, models)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "command",
+    [
+        " serve {model}",
+        " serve {model} --nnodes 2 --dist-init-addr {closed}",
+        " serve {model} --worker-groups 0 --worker-urls http://{closed}",
+        " router --router-mode token --worker-urls http://{closed}",
+        " router --router-mode relay --worker-urls http://{closed}",
+    ],
+)
+def test_a_dry_run_finds_what_a_launch_meets_when_it_opens_ports_and_files(models: Path, command: str) -> None:
+    cases = {
+        "--admin-port 30000": (EXIT_CONFIG, "--admin-port 30000: --port is the same"),
+        "--prometheus-port 30000": (EXIT_CONFIG, "--prometheus-port 30000: --port is the same"),
+        "--ssl-certfile {text} --ssl-keyfile {text}": (EXIT_CONFIG, "in PEM format"),
+        "--ca-cert-paths {text}": (EXIT_CONFIG, "--ca-cert-paths cannot be used"),
+        "--log-dir {text}/logs": (2, "is not a directory"),
+    }
+    if "relay" not in command:
+        cases[f"--run-dir /tmp/{100 * 'x'}"] = EXIT_CONFIG, "characters too long"
+        cases["--run-dir {model}"] = EXIT_CONFIG, "holds files that are not ours"
+        cases["--encoder-only"] = EXIT_CONFIG, "not supported"
+    check({f"{command} {flags}": result for flags, result in cases.items()}, models)
 
 
 @pytest.mark.skipif(gpu_driver.lists_gpu(), reason="needs a host without GPUs")
@@ -120,6 +149,8 @@ def test_a_dry_run_that_cannot_tell_says_so_and_succeeds(models: Path) -> None:
         " serve {model} --worker-groups 0 --listen {closed}": (0, "the rest is decided on other hosts"),
         ".launch_worker_group --join {closed}": (0, "no frontend has sent its own"),
         ".launch_router --router-mode relay --worker-urls http://{closed}": (0, "in relay mode"),
+        " router --router-mode relay --admin-host 127.0.0.2 --admin-port 30000": (0, "in relay mode"),
+        " router --router-mode relay --service-discovery --selector a=b": (0, "cannot tell"),
         ".drop_in -m sglang.launch_server --model-path {model} --encoder-only": (0, "SGLang's own server runs"),
         ".drop_in -m sglang.launch_server --model-path {model}": (0, "This command starts 1 worker group"),
     }

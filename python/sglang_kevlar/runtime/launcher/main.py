@@ -38,7 +38,7 @@ from sglang_kevlar.runtime.launcher.hangs import LoopWatch
 from sglang_kevlar.runtime.launcher.helpers import Helpers
 from sglang_kevlar.runtime.launcher.holds import is_any_replica_held, may_have_changes
 from sglang_kevlar.runtime.launcher.janitor import Janitor
-from sglang_kevlar.runtime.launcher.listeners import known_listeners, listeners
+from sglang_kevlar.runtime.launcher.listeners import known_listeners, listeners, require_port_for_registration
 from sglang_kevlar.runtime.launcher.output import FrontendOutput, copied, log
 from sglang_kevlar.runtime.launcher.standby_frontend import StandbyFrontend, Started
 from sglang_kevlar.runtime.launcher.startup_progress import StartupProgress
@@ -690,8 +690,7 @@ def run(argv: Sequence[str], internal: Internal | None = None, multinode: MultiN
     engine_environment.prepare(upstream_argv, kevlar.only_routes)
     internal = internal or Internal()
     ports, found = HeldPorts(), [] if internal.groups_only else known_listeners(kevlar, upstream_argv)
-    if kevlar.waits_for_servers and "--port" not in [flag for flag, _, _ in found]:
-        cli.refuse("argument --port: must not be 0 where servers register (--worker-urls names them)")
+    require_port_for_registration(kevlar, found)
     try:
         if kevlar.waits_for_servers:
             ports.listen(found[0])

@@ -210,6 +210,17 @@ def prepare(
     return plan
 
 
+def check_without_model(kevlar: KevlarArgs, argv: list[str]) -> None:
+    """Those checks of `prepare` that need no model, for a router's dry run. Raises LaunchRefusedError."""
+    checks.cluster_key(kevlar)
+    upstream_check.load()
+    server_args = _parse([*argv, "--model-path=none"])
+    _check_supported(server_args, None)
+    checks.tracing(server_args.enable_trace)
+    _check_admin_port(kevlar, server_args)
+    _set_up_prometheus_port(kevlar, server_args)
+
+
 def resolve_again(kevlar: KevlarArgs, argv: list[str], node: NodeArgs | None) -> ServerArgs:
     """Resolve other flags for one group of a launch, as `prepare` would. Raises LaunchRefusedError."""
     server_args = _parse(argv)

@@ -80,6 +80,16 @@ def create(override: str | None, groups: int) -> RunDir:
     raise RunDirError(f"run directory {path} is in use by another launch")
 
 
+def check(override: str, groups: int) -> None:
+    """Raise the RunDirError that `create` would raise for any user and at any time. Changes nothing."""
+    path = os.path.abspath(override)
+    _check_length(path, groups)
+    if os.path.isfile(path):
+        raise RunDirError(f"run directory {path} is not a directory")
+    with contextlib.suppress(OSError):
+        _check_content(path)
+
+
 def _choose_base(name: str, groups: int) -> str:
     """The first temporary directory in which a run directory of this name works, or else $TMPDIR."""
     for base in (tempfile.gettempdir(), *_FALLBACK_BASES):
@@ -189,6 +199,12 @@ def _check_length(path: str, groups: int) -> None:
         )
 
 
+def _check_content(path: str) -> None:
+    entries = os.listdir(path)
+    if entries and "lock" not in entries:
+        raise RunDirError(f"run directory {path} holds files that are not ours") from None
+
+
 def _claim(path: str, launch_id: str) -> RunDir | None:
     """Make or take over the directory. None: another process holds its lock, or is just removing it."""
     try:
@@ -196,9 +212,7 @@ def _claim(path: str, launch_id: str) -> RunDir | None:
     except FileExistsError:
         if not _is_private(path):
             raise RunDirError(f"run directory {path} is not a directory of this user") from None
-        entries = os.listdir(path)
-        if entries and "lock" not in entries:
-            raise RunDirError(f"run directory {path} holds files that are not ours") from None
+        _check_content(path)
     except OSError as error:
         raise RunDirError(f"cannot create the run directory: {error}") from error
     lock = _take_lock(path)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import ssl
 from typing import Any
 
 from starlette.types import ASGIApp
 
-from sglang_kevlar.router.relay.standalone.flags import HttpArgs, Settings
+from sglang_kevlar.router.relay.standalone.flags import Settings
 from sglang_kevlar.server import admin_port, certificates, connections
 from sglang_kevlar.server.plugin import Service
 
@@ -15,7 +14,7 @@ from sglang_kevlar.server.plugin import Service
 def open_ports(app: ASGIApp, settings: Settings) -> tuple[str, list[Service]]:
     """The URL for clients, and a server for each port. Raises OSError with a message that names the flag."""
     args, http = settings.kevlar, settings.http
-    _check_certificates(http)
+    certificates.check_served(http.ssl_certfile, http.ssl_keyfile, http.ssl_keyfile_password, http.ssl_ca_certs)
     certificates.renew_served()
     listener = admin_port.bind("--port", http.host, http.port)
     listener.listen()  # until then, another socket could be bound to the same port
@@ -35,22 +34,3 @@ def open_ports(app: ASGIApp, settings: Settings) -> tuple[str, list[Service]]:
         raise
     scheme, host = "https" if http.ssl_certfile else "http", f"[{http.host}]" if ":" in http.host else http.host
     return f"{scheme}://{host}:{listener.getsockname()[1]}", servers
-
-
-def _check_certificates(http: HttpArgs) -> None:
-    """Uvicorn's errors name no file, and it would ask for the password of a key at the terminal."""
-    if not http.ssl_certfile:
-        return
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    try:
-        context.load_cert_chain(http.ssl_certfile, http.ssl_keyfile, http.ssl_keyfile_password or "")
-    except OSError as error:
-        raise OSError(
-            f"--ssl-certfile {http.ssl_certfile} and --ssl-keyfile {http.ssl_keyfile} must be a certificate and its "
-            f"key in PEM format, and an encrypted key needs --ssl-keyfile-password: {error}"
-        ) from error
-    try:
-        if http.ssl_ca_certs:
-            context.load_verify_locations(http.ssl_ca_certs)
-    except OSError as error:
-        raise OSError(f"--ssl-ca-certs {http.ssl_ca_certs} cannot be used: {error}") from error

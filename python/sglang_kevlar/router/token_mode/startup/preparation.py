@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 import msgspec
@@ -30,12 +30,7 @@ class RouterPreparation(PreparationPlugin):
         self._frontend: Frontend | None = None
 
     def check_flags(self, kevlar: KevlarArgs, request: LaunchRequest) -> None:
-        key = kevlar.worker_api_key or given_flags.value(request.argv, "--api-key")
-        if (kevlar.only_routes or kevlar.worker_urls) and (problem := usable_key(key or None)):
-            raise LaunchRefusedError(f"--api-key, which is sent to the workers, {problem}")
-        tls.use(kevlar)
-        if problem := tls.problem(kevlar):
-            raise LaunchRefusedError(problem)
+        key = set_up_access(kevlar, request.argv)
         if kevlar.service_discovery and (problem := why_not_in_cluster()):
             raise LaunchRefusedError(problem)
         if kevlar.only_routes:
@@ -63,6 +58,17 @@ class RouterPreparation(PreparationPlugin):
             worker_settings=self._frontend.settings,
             has_own_limits=self._frontend.has_own_limits,
         )
+
+
+def set_up_access(kevlar: KevlarArgs, argv: Sequence[str]) -> str | None:
+    """Load the certificates for external workers, and return their API key. Raises LaunchRefusedError."""
+    key = kevlar.worker_api_key or given_flags.value(argv, "--api-key")
+    if (kevlar.only_routes or kevlar.worker_urls) and (problem := usable_key(key or None)):
+        raise LaunchRefusedError(f"--api-key, which is sent to the workers, {problem}")
+    tls.use(kevlar)
+    if problem := tls.problem(kevlar):
+        raise LaunchRefusedError(problem)
+    return key
 
 
 def _wait_for_registration(kevlar: KevlarArgs, request: LaunchRequest, parse: Parse) -> Mapping[str, probe.ServerInfo]:
