@@ -27,6 +27,8 @@ class Rejection:
     reason: str
     at: float
     delay_s: float
+    #: whether it was a sibling, which only had nothing to lend
+    was_idle: bool = False
 
 
 class Neighbours:
@@ -55,11 +57,22 @@ class Neighbours:
         self._found_own.add(address)
         self._own = min(self._found_own)
 
-    def on_rejected(self, address: str, reason: str, now: float, is_mismatch: bool = False) -> None:
+    def on_rejected(
+        self, address: str, reason: str, now: float, is_mismatch: bool = False, was_idle: bool = False
+    ) -> None:
         before = self.rejections.get(address)
         least_s = MISMATCH_RETRY_S if is_mismatch else FIRST_RETRY_S
         delay_s = least_s if before is None else min(MAX_RETRY_S, max(least_s, 2 * before.delay_s))
-        self.rejections[address] = Rejection(reason, now, delay_s)
+        self.rejections[address] = Rejection(reason, now, delay_s, was_idle)
+
+    def on_dialled_from(self, addresses: Collection[str]) -> None:
+        """A sibling has connected from the host of these addresses, so one of them may have been started or upgraded.
+
+        Idle siblings keep their delay. Otherwise those of one host would make each other reconnect for ever.
+        """
+        self.rejections = {
+            address: each for address, each in self.rejections.items() if each.was_idle or address not in addresses
+        }
 
     def on_lends(self, address: str) -> None:
         self.rejections.pop(address, None)

@@ -20,6 +20,7 @@ from sglang_kevlar.siblings import handshake
 from sglang_kevlar.siblings.connection import Connection, LinkError
 from sglang_kevlar.siblings.handshake import Identity
 from sglang_kevlar.siblings.lender import Client, Lender
+from sglang_kevlar.siblings.neighbours import Neighbours
 from sglang_kevlar.siblings.protocol import PATH, DiscardKv, Hello, ToLender
 
 logger = logging.getLogger(__name__)
@@ -41,7 +42,7 @@ class Links:
         lender: Lender,
         own: Identity,
         lease_s: float,
-        listed: Callable[[], Collection[str]],
+        neighbours: Neighbours,
         discard_kv: Callable[[str], None],
     ) -> None:
         """
@@ -49,13 +50,13 @@ class Links:
             lender: gets the borrowers and their messages.
             own: what this server proves to them.
             lease_s: --lease.
-            listed: returns the addresses that --siblings names now.
+            neighbours: has the addresses that --siblings names now, and learns from which hosts siblings connect.
             discard_kv: is called with the name of a borrower whose KV is corrupt.
         """
         self._lender = lender
         self._own = own
         self._lease_s = lease_s
-        self._listed = listed
+        self._neighbours = neighbours
         self._discard_kv = discard_kv
         self._connections: set[Connection] = set()
         self._is_closed = False
@@ -94,6 +95,7 @@ class Links:
     async def _talk(self, connection: Connection, hello: Hello, host: str) -> None:
         name = await handshake.as_lender(connection, self._own, hello)
         self._make_place()
+        self._neighbours.on_dialled_from(_at_host(host, self._neighbours.listed))
         client = self._client(connection, name, host)
         self._lender.attach(client)
         try:
@@ -123,7 +125,7 @@ class Links:
         def is_member() -> bool:
             """A pod leaves its Service's name when it is unready, which is just when it borrows."""
             nonlocal was_listed
-            was_listed = was_listed or _is_listed(host, self._listed())
+            was_listed = was_listed or bool(_at_host(host, self._neighbours.listed))
             return was_listed
 
         def refusal() -> str:
@@ -160,13 +162,13 @@ async def _respond(connection: Connection, send: Send) -> None:
         await send({"type": "http.response.body"})
 
 
-def _is_listed(host: str, addresses: Collection[str]) -> bool:
-    """A connection to any loopback address comes from the same one."""
+def _at_host(host: str, addresses: Collection[str]) -> set[str]:
+    """Those addresses that are on ``host``. A connection to any loopback address comes from the same one."""
     try:
         peer = ip_address(host)
-        listed = {ip_address(address.rpartition(":")[0].strip("[]")) for address in addresses}
+        listed = {address: ip_address(address.rpartition(":")[0].strip("[]")) for address in addresses}
     except ValueError:
-        return False
+        return set()
     if isinstance(peer, IPv6Address):
         peer = peer.ipv4_mapped or peer
-    return peer in listed or (peer.is_loopback and any(each.is_loopback for each in listed))
+    return {address for address, ip in listed.items() if ip == peer or (ip.is_loopback and peer.is_loopback)}

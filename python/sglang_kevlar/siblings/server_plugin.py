@@ -89,7 +89,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._borrower = Borrower(failover, source, self._why_not_borrow, self._kv.holder_for, self._on_approximate)
         failover.hooks += [self._borrower, self._lender, LentOutputs(failover, self._lender), self._kv, self]
         lease_s = self._plan.kevlar.lease
-        self._links = Links(self._lender, self._own, lease_s, lambda: source.neighbours.listed, self._discard_kv)
+        self._links = Links(self._lender, self._own, lease_s, source.neighbours, self._discard_kv)
 
     def wrap_app(self, app: FastAPI) -> None:
         middleware.add_outermost(app, LendingRoute, self._links)

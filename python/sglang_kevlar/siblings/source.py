@@ -196,7 +196,7 @@ class SiblingGroups(GroupSource):
         for address, sibling in linked.items():
             if address not in self._wanted and not is_in_use(sibling):
                 if address in idle:
-                    self.neighbours.on_rejected(address, sibling.reason, now)
+                    self.neighbours.on_rejected(address, sibling.reason, now, was_idle=True)
                 self._drop(sibling, Loss("left", "another sibling has taken its place", now))
         missing = (address for address in self._wanted if address not in linked)
         free = [sibling for sibling in self.table.groups.values() if sibling.link is None]

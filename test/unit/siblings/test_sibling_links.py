@@ -23,6 +23,7 @@ from sglang_kevlar.siblings import connection as connection_module
 from sglang_kevlar.siblings import handshake, route
 from sglang_kevlar.siblings.connection import Connection, LinkError
 from sglang_kevlar.siblings.handshake import Identity
+from sglang_kevlar.siblings.neighbours import Neighbours
 from sglang_kevlar.siblings.protocol import PATH, Cancel, DiscardKv, Offer, Request
 from sglang_kevlar.siblings.route import LendingRoute, Links
 from sglang_kevlar.siblings.source import Disconnect
@@ -58,7 +59,9 @@ class RecordingLender:
 @contextlib.asynccontextmanager
 async def lending(own: Identity, listed: list[str] = [], **options):  # noqa: B006 - it is not changed
     lender = RecordingLender()
-    links = Links(lender, own, 30, lambda: listed, lender.discards.append)
+    lender.neighbours = Neighbours()
+    lender.neighbours.listed = listed
+    links = Links(lender, own, 30, lender.neighbours, lender.discards.append)
     async with serving(LendingRoute(JSONResponse({}, 404), links), **options) as lender.port:
         lender.links = links
         yield lender
@@ -97,6 +100,19 @@ async def test_siblings_of_two_versions_exchange_messages_without_showing_a_secr
         end.link.close()
         assert await lender.messages.get() == "detached"
     assert b"float32" in seen and KEY not in seen and b"0badc0de" not in seen
+
+
+@pytest.mark.io
+@pytest.mark.parametrize("key", [KEY, b"another"])
+async def test_an_upgraded_or_restarted_sibling_is_tried_again_as_soon_as_it_connects(key: bytes) -> None:
+    upgraded, idle, elsewhere = listed = ["127.0.0.1:1", "127.0.0.1:2", "10.0.0.1:1"]
+    async with lending(identity("lender"), listed) as lender:
+        for address in listed:
+            lender.neighbours.on_rejected(address, "of no use", 0.0, is_mismatch=True, was_idle=address == idle)
+        async with borrowing(identity("borrower", key), lender.port) as end:
+            await end.next()
+        assert lender.neighbours.wanted([], [], 0.0) == ([upgraded] if key == KEY else [])
+        assert {idle, elsewhere} <= lender.neighbours.rejections.keys()
 
 
 @pytest.mark.io
