@@ -1,13 +1,14 @@
-"""A cluster of the previous release is upgraded under load, as docs/guides/rolling-updates.md says."""
+"""A cluster and a fleet of pods of the previous release are upgraded under load (docs/guides/rolling-updates.md)."""
 
 from __future__ import annotations
 
 import os
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +18,24 @@ import pytest
 from kevlar_testing.e2e.cases import PROMPT, Answer, Case, answered, check, native
 from kevlar_testing.e2e.joined import Cluster, Joined
 from kevlar_testing.e2e.old_source import export_source
+from kevlar_testing.e2e.pods import (
+    MODEL_NAME,
+    POD_FLAGS,
+    ROUTERS,
+    KevlarPod,
+    PlainHaproxy,
+    healthy_workers,
+    other_router,
+    wait_for_siblings,
+)
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.net.balancer import Balancer, unavailable
+from kevlar_testing.ports import free_port
+from kevlar_testing.waiting import eventually
 from sglang_kevlar import __version__
 from sglang_kevlar.client import ResumingTransport
+from sglang_kevlar.config import keys
 
 PREVIOUS_COMMIT = "1f5a71230db9a43574db5d71e3f287b2eaa7780f"
 FRONTENDS = ("a", "b")
@@ -32,6 +46,12 @@ CASES = [
     native("whole", stream=False, sampling={"max_new_tokens": TOKENS}),
     Case("chat", "/v1/chat/completions", CHAT | {"stream": True, "max_tokens": TOKENS}),
 ]
+PODS = 3
+POD_CASES = [
+    replace(case, body=case.body | {"model": MODEL_NAME})
+    for case in (*CASES, Case("whole chat", "/v1/chat/completions", CHAT | {"max_tokens": TOKENS}))
+]
+TIMEOUT_S = 300.0
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -96,24 +116,33 @@ class Deployment:
 
 
 @contextmanager
-def under_load(url: str, expected: Expected) -> Iterator[None]:
-    """Ordinary clients, which never retry. Each response must equal its baseline."""
-    stopping = threading.Event()
+def under_load(urls: list[str], expected: Expected) -> Iterator[Callable[[], None]]:
+    """Ordinary clients, which never retry. Each response must equal its baseline, and one must report a migration.
 
-    def repeat(case: Case, baseline: Answer) -> list[Answer]:
-        answers = []
+    Yields a function that waits until the requests now in flight have ended.
+    """
+    stopping = threading.Event()
+    jobs = [(url, case, baseline) for url in urls for case, baseline in expected] * (4 // len(urls))
+    answered_by: list[list[Answer]] = [[] for _ in jobs]
+
+    def repeat(answers: list[Answer], url: str, case: Case, baseline: Answer) -> None:
         while not stopping.is_set():
             answers.append(case.run(url))
             check([(case, baseline)], answers[-1:])
-        return answers
 
-    with ThreadPoolExecutor(4 * len(expected)) as pool:
-        clients = [pool.submit(repeat, *pair) for pair in 4 * expected]
+    def wait_for_requests() -> None:
+        for client, answers, before in list(zip(clients, answered_by, map(len, answered_by), strict=True)):
+            eventually(lambda: len(answers) > before or client.done(), TIMEOUT_S)  # noqa: B023 - called at once
+
+    with ThreadPoolExecutor(len(jobs)) as pool:
+        clients = [pool.submit(repeat, answers, *job) for answers, job in zip(answered_by, jobs, strict=True)]
         try:
-            yield
+            yield wait_for_requests
         finally:
             stopping.set()
-    answers = [answer for client in clients for answer in client.result()]
+    for client in clients:
+        client.result()
+    answers = [answer for answers in answered_by for answer in answers]
     migrated = [answer for answer in answers if answer.redirects]
     print(f"{len(answers)} responses equal their baselines; {len(migrated)} report a migration")
     assert migrated
@@ -149,7 +178,7 @@ def test_rolling_upgrade_loses_no_request(models: Path, tmp_path: Path, order: t
         balancer.wait(all_up)
         expected = answered(balancer.url, CASES)
 
-        with under_load(balancer.url, expected):
+        with under_load([balancer.url], expected):
             deployment.replace_replica(0)
             deployment.replace_frontend(first, balancer, expected)
 
@@ -159,7 +188,109 @@ def test_rolling_upgrade_loses_no_request(models: Path, tmp_path: Path, order: t
             deployment.wait_ready()
 
         balancer.wait(all_up)
-        with under_load(balancer.url, expected):
+        with under_load([balancer.url], expected):
             deployment.replace_replica(1)
             deployment.replace_frontend(second, balancer, expected)
         assert deployment.versions() == {__version__}
+
+
+class Fleet:
+    """Pods of one replica, all of the previous release at first. Both smg and HAProxy route to them."""
+
+    def __init__(self, model: Path, directory: Path, stack: ExitStack) -> None:
+        self._model = model
+        self._directory = directory
+        self._stack = stack
+        self._ports = {f"{age}{number}": free_port() for age in ("old", "new") for number in range(PODS)}
+        self._key = keys.generate()
+        source = export_source(PREVIOUS_COMMIT, directory)
+        self.old = [self._start_old(f"old{number}", source) for number in range(PODS)]
+        self.new: list[KevlarPod] = []
+        for server in self.old:
+            server.wait_ready()
+        urls = [server.url for server in self.old]
+        self._smg = stack.enter_context(other_router("smg", urls, directory / "smg", "--policy", "round_robin"))
+        self._haproxy = stack.enter_context(PlainHaproxy({name: ("127.0.0.1", at) for name, at in self._ports.items()}))
+        for number in range(PODS):
+            self._haproxy.set_state(f"new{number}", "maint")
+        self.routers = [self._smg, self._haproxy.url]
+
+    def _start_old(self, name: str, source: Path) -> Server:
+        options: dict[str, Any] = {"env": {"PYTHONPATH": str(source)}, "cold": True, "port": self._ports[name]}
+        log = self._directory / f"{name}.log"
+        server = Server(self._model, log, *POD_FLAGS, "--next-epoch", "off", groups=1, **options)
+        self._stack.callback(server.stop)
+        return server
+
+    def add_new(self) -> None:
+        """Its siblings are all pods: old ones, and those that do not run yet."""
+        name = f"new{len(self.new)}"
+        flags = "--siblings", ",".join(f"127.0.0.1:{port}" for port in self._ports.values())
+        env = {keys.ENVIRONMENT: self._key}
+        pod = KevlarPod(self._model, self._directory / name, *flags, env=env, port=self._ports[name])
+        self._stack.callback(pod.stop)
+        self.new.append(pod)
+        pod.wait_ready()
+        self._haproxy.set_state(name, "ready")
+        httpx.post(f"{self._smg}/workers", json={"url": pod.url}, timeout=TIMEOUT_S).raise_for_status()
+        eventually(lambda: pod.url in self._ids_in_smg(), TIMEOUT_S)
+
+    def stop_old(self, number: int, expected: Expected, wait_for_requests: Callable[[], None]) -> None:
+        """HAProxy retries nothing, so it needs the pause of a preStop hook. smg's requests meet the SIGTERM."""
+        server = self.old[number]
+        self._haproxy.set_state(f"old{number}", "drain")
+        wait_for_requests()
+        in_flight = Streams(server, POD_CASES)
+        in_flight.wait()
+        httpx.delete(f"{self._smg}/workers/{self._ids_in_smg()[server.url]}", timeout=TIMEOUT_S).raise_for_status()
+        eventually(lambda: server.url not in self._ids_in_smg(), TIMEOUT_S)
+        assert not server.status()["failovers"]
+        assert server.stop(timeout=TIMEOUT_S) == 0, server.log_end()
+        check(expected, in_flight.answers())
+
+    def _ids_in_smg(self) -> dict[str, str]:
+        return {worker["url"]: worker["id"] for worker in healthy_workers(self._smg)}
+
+
+def wait_until_refused_by(pod: KevlarPod, old: Server) -> None:
+    def is_refused(status: dict[str, Any]) -> bool:
+        reasons = {row["address"]: row["reason"] for row in status["siblings"]["unused"]}
+        return "it answers 404" in reasons.get(f"127.0.0.1:{old.port}", "")
+
+    pod.server.wait(is_refused, "the old pod's refusal", 60)
+
+
+def kill_with_slow_restart(victim: KevlarPod, expected: Expected, wait_for_requests: Callable[[], None]) -> None:
+    streams = Streams(victim.server, POD_CASES)
+    streams.wait()
+    with victim.faults.slow_restarts():
+        victim.kill_rank()
+        answers = streams.answers()
+        wait_for_requests()
+    check(expected, answers)
+    assert answers[0].redirects
+    victim.wait_ready()
+
+
+def test_rolling_upgrade_of_a_fleet_loses_no_request(models: Path, tmp_path: Path) -> None:
+    """As a Deployment with `maxUnavailable: 0` does it: a new pod is ready before an old one gets SIGTERM."""
+    if reason := unavailable("haproxy") or (not ROUTERS.exists() and f"no {ROUTERS} (scripts/setup --full makes it)"):
+        pytest.skip(reason)
+    with ExitStack() as stack:
+        fleet = Fleet(models / "llama-f32", tmp_path, stack)
+        assert __version__ not in {server.status()["version"] for server in fleet.old}
+        expected = answered(fleet.old[0].url, POD_CASES)
+
+        with under_load(fleet.routers, expected) as wait_for_requests:
+            for number in range(PODS):
+                fleet.add_new()
+                wait_until_refused_by(fleet.new[-1], fleet.old[-1])
+                wait_for_siblings(fleet.new)
+                fleet.stop_old(number, expected, wait_for_requests)
+                if len(fleet.new) == 2:
+                    kill_with_slow_restart(fleet.new[0], expected, wait_for_requests)
+            wait_for_requests()
+
+        assert [len(pod.server.status()["failovers"]) for pod in fleet.new] == [1, 0, 0]
+        for server in (*fleet.old, *(pod.server for pod in fleet.new)):
+            assert "Traceback" not in server.log.read_text(), server.log

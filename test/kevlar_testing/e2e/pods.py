@@ -26,7 +26,7 @@ ROUTERS = Path(os.environ.get("KEVLAR_ROUTERS") or f"{sys.prefix}/routers")
 #: Started as modules, because both packages install a command named `smg`.
 ROUTER_MODULES = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}
 MODEL_NAME = "tiny"
-_FLAGS = ("--served-model-name", MODEL_NAME, "--sleep-on-idle")
+POD_FLAGS = ("--served-model-name", MODEL_NAME, "--sleep-on-idle")
 _PLAIN_HAPROXY = """
 defaults
     mode http
@@ -36,7 +36,7 @@ defaults
     timeout check 10s
     timeout client 1h
     timeout server 1h
-listen pods
+listen frontends
     bind 127.0.0.1:{port}
     balance roundrobin
     option httpchk GET /health
@@ -56,7 +56,7 @@ class KevlarPod:
         groups: int = 1,
     ) -> None:
         self.faults = BatchFaults(folder)
-        flags = (*_FLAGS, "--fleet", "on", "--next-epoch", "off", *flags)
+        flags = (*POD_FLAGS, "--fleet", "on", "--next-epoch", "off", *flags)
         environment = {**self.faults.environment, **env}
         self.server = Server(model, folder / "log", *flags, groups=groups, env=environment, port=port)
         self.url = self.server.url
@@ -81,7 +81,7 @@ class SglangPod:
     def __init__(self, model: Path, folder: Path, *flags: str, env: Mapping[str, str] = {}) -> None:
         self.faults = BatchFaults(folder)
         environment = {**self.faults.environment, **env}
-        usual = (*_FLAGS, "--random-seed", "7")
+        usual = (*POD_FLAGS, "--random-seed", "7")
         self._worker = SglangWorker(model, free_port(), folder / "log", *flags, env=environment, usual=usual)
         self.url = self._worker.url
 
@@ -188,7 +188,7 @@ def other_router(name: str, worker_urls: Sequence[str], log: Path, *flags: str) 
         process.wait()
 
 
-class _PlainHaproxy(Balancer):
+class PlainHaproxy(Balancer):
     """It knows only SGLang's health check, has HAProxy's default intervals, and retries nothing."""
 
     def _configuration(self) -> str:
@@ -200,7 +200,7 @@ class _PlainHaproxy(Balancer):
 def plain_haproxy(worker_urls: Sequence[str]) -> Iterator[str]:
     """Yields its URL."""
     servers = {f"pod{number}": ("127.0.0.1", urlsplit(url).port) for number, url in enumerate(worker_urls)}
-    with _PlainHaproxy(servers) as balancer:
+    with PlainHaproxy(servers) as balancer:
         yield balancer.url
 
 
