@@ -17,7 +17,7 @@ from pathlib import Path
 from sglang_kevlar.chaos.report import Report
 from sglang_kevlar.chaos.run import STOP_TIMEOUT_S, CannotRunError, Run
 from sglang_kevlar.chaos.scenario import Kill, Scenario, ScenarioError, load, shipped
-from sglang_kevlar.config.flag_table import url
+from sglang_kevlar.config.flag_values import url
 
 
 def _parse(argv: list[str] | None) -> argparse.Namespace:

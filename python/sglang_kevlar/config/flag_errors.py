@@ -16,7 +16,7 @@ from importlib.metadata import entry_points
 from typing import Any, NoReturn
 
 from sglang_kevlar.config import cli, support_matrix
-from sglang_kevlar.config.flag_table import at_least, port
+from sglang_kevlar.config.flag_values import at_least, port
 from sglang_kevlar.config.given_flags import declared_values, options, ours, read_file, with_file, with_negations
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_table import DROPPED, Dropped

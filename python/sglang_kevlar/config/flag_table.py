@@ -2,19 +2,18 @@
 
 The field gives the flag's name, type and default. Its `Flag` annotation gives the help text, the validator, and whether
 a remote worker group and a router in relay mode obey the flag. `config.cli` and `cluster.join_config` build their
-parsers from these.
+parsers from these. The validators are in `config.flag_values` and `config.address_flags`.
 """
 
 # No `from __future__ import annotations`: msgspec would evaluate every `Flag` again whenever it lists the fields.
 
-import argparse
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Annotated, Any, Literal
 
 import msgspec
 
-from sglang_kevlar.config import address_flags
+from sglang_kevlar.config import address_flags, flag_values
 from sglang_kevlar.core.settings import Policy
 from sglang_kevlar.upstream import contract
 
@@ -50,67 +49,6 @@ class Flag(msgspec.Struct, frozen=True):
     relay_mode: bool = False
 
 
-def at_least(minimum: int) -> Callable[[Any], str | None]:
-    return lambda value: None if value >= minimum else f"must be at least {minimum}, got {value}"
-
-
-def _positive_seconds(value: float) -> str | None:
-    return None if 0 < value < float("inf") else f"must be a positive number of seconds, got {value}"
-
-
-def _non_negative_seconds(value: float) -> str | None:
-    return None if 0 <= value < float("inf") else f"must be a non-negative number of seconds, got {value}"
-
-
-def _non_negative_number(value: float) -> str | None:
-    return None if 0 <= value < float("inf") else f"must be a non-negative number, got {value}"
-
-
-def _labels(values: Sequence[str]) -> str | None:
-    return next((f"must be KEY=VALUE, got {each!r}" for each in values if "=" not in each), None)
-
-
-def _fraction(value: float) -> str | None:
-    return None if 0 <= value <= 1 else f"must be between 0 and 1, got {value}"
-
-
-def _lease_seconds(value: float) -> str | None:
-    return None if 0.5 <= value <= 600 else f"must be between 0.5 and 600 seconds, got {value}"
-
-
-def _request_limit(value: int) -> str | None:
-    return None if value == -1 or value > 0 else f"must be at least 1, or -1 for no limit, got {value}"
-
-
-def _bind_address(value: str) -> str | None:
-    return None if value else "must not be empty; use 0.0.0.0 to listen on all interfaces"
-
-
-def _not_empty(value: str) -> str | None:
-    return "must not be empty" if value == "" else None
-
-
-def port(value: int) -> str | None:
-    return None if 0 <= value < 65536 else f"must be 0 to 65535, got {value}"
-
-
-def _directory(value: str) -> str | None:
-    return None if os.path.isdir(value) else f"{value!r} is not a directory"
-
-
-def _readable(value: str) -> str | None:
-    return None if os.access(value, os.R_OK) else f"cannot read {value!r}"
-
-
-def _features(names: Sequence[str]) -> str | None:
-    unknown = [name for name in names if name not in contract.OPTIONAL]
-    return f"has no feature {unknown[0]!r}; choose from {' '.join(contract.OPTIONAL)}" if unknown else None
-
-
-def _all_readable(values: Sequence[str]) -> str | None:
-    return next(filter(None, map(_readable, values)), None)
-
-
 def fleet_from_environment() -> bool:
     """Whether the environment says that this server is one of a fleet. Raises ValueError for an unknown value."""
     text = os.environ.get(FLEET_ENVIRONMENT, "")
@@ -130,14 +68,6 @@ def siblings_from_environment() -> str | None:
     return value or None
 
 
-def url(text: str) -> str:
-    """An argparse type for the URL of a server."""
-    try:
-        return address_flags.worker_url(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-
-
 class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     """The validated flags of SGLang-Kevlar. Times are in seconds.
 
@@ -151,7 +81,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "Number of model replicas (worker groups) on this host, including standbys. Each uses --tp-size x "
             "--pp-size devices. With a single group, requests wait for its restart after a crash. 0 runs no replica on "
             "this host, and requires --listen or --worker-urls.",
-            at_least(0),
+            flag_values.at_least(0),
             default_text="as many as fit, at most 2",
             relay_mode=True,
         ),
@@ -160,7 +90,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         int,
         Flag(
             "Number of worker groups that stay idle until another group fails.",
-            at_least(0),
+            flag_values.at_least(0),
         ),
     ] = 0
     # See `kv.disaggregation.roles`.
@@ -169,7 +99,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Number of worker groups that prefill for the others (PD disaggregation). If all groups of one role fail, "
             "the rest do both jobs. 0: every group does both.",
-            at_least(0),
+            flag_values.at_least(0),
         ),
     ] = 0
     run_dir: Annotated[
@@ -177,7 +107,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Private directory for sockets and runtime state, removed on exit. Default: a new directory under the "
             "system's temporary directory.",
-            _not_empty,
+            flag_values.not_empty,
             remote="own",
         ),
     ] = None
@@ -188,7 +118,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "last response is complete. Requests that take longer fail with an error that tells clients to retry. A "
             "remote worker group exits once its requests have migrated to other groups. Default: no limit, until no "
             f"response has made progress for {DEFAULT_DRAIN_TIMEOUT_S:g} s, or a start fails while no group serves.",
-            _non_negative_seconds,
+            flag_values.non_negative_seconds,
             remote="own",
             relay_mode=True,
         ),
@@ -197,7 +127,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         float,
         Flag(
             "Treat a worker group as failed when one of its processes has been stopped (SIGSTOP) for this long.",
-            _positive_seconds,
+            flag_values.positive_seconds,
             remote="inherited",
         ),
     ] = 0.25
@@ -210,7 +140,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "waiting for a CPU gets up to four times as long. If neither this flag nor --hang-per-ktoken is changed, a "
             "rank that waits for its GPU counts as hung after this time plus ten times the measured duration of a "
             "similar batch.",
-            _positive_seconds,
+            flag_values.positive_seconds,
             remote="inherited",
             relay_mode=True,
         ),
@@ -219,7 +149,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         float,
         Flag(
             "Extra seconds per 1,000 tokens in a batch before a forward pass counts as hung (see --hang-timeout).",
-            _non_negative_seconds,
+            flag_values.non_negative_seconds,
             remote="inherited",
             relay_mode=True,
         ),
@@ -229,7 +159,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Restart a worker group that is not ready this long after its start. Time in which a download or a kernel "
             "compilation makes progress does not count.",
-            _positive_seconds,
+            flag_values.positive_seconds,
             remote="inherited",
         ),
     ] = 1800.0
@@ -238,7 +168,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "How long a request waits while no worker group is available. It then gets 503 with Retry-After, or an "
             "error event if its stream has started.",
-            _non_negative_seconds,
+            flag_values.non_negative_seconds,
             default_text="2.5 times a worker group's measured start, up to --start-timeout (1800), and at least 60, "
             "or 600 with a single group and no --listen",
             relay_mode=True,
@@ -248,7 +178,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         int,
         Flag(
             "Maximum number of requests waiting for a worker group. Further requests get 503 immediately.",
-            at_least(0),
+            flag_values.at_least(0),
             relay_mode=True,
         ),
     ] = 4096
@@ -285,7 +215,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Maximum number of failovers per request; a request that needs more ends with an error. Those caused by "
             "maintenance, load, a poison request or an outage of several worker groups do not count.",
-            at_least(0),
+            flag_values.at_least(0),
             relay_mode=True,
         ),
     ] = 8
@@ -295,7 +225,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "Number of similar crashes that a request must be in before it is rejected as a poison request. It must "
             "also crash a group while it runs alone, which usually takes one or two more. After an exception, the "
             "scheduler may identify it at once.",
-            at_least(1),
+            flag_values.at_least(1),
             relay_mode=True,
         ),
     ] = 2
@@ -304,12 +234,15 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Treat a worker group as failed after this many requests within --error-window failed on it and then "
             "succeeded on another group. Requests from the same API call, or with the same prompt, count once.",
-            at_least(1),
+            flag_values.at_least(1),
             relay_mode=True,
         ),
     ] = 8
     error_window: Annotated[
-        float, Flag("Seconds over which --error-budget counts failed requests.", _positive_seconds, relay_mode=True)
+        float,
+        Flag(
+            "Seconds over which --error-budget counts failed requests.", flag_values.positive_seconds, relay_mode=True
+        ),
     ] = 30.0
     warm_start: Annotated[
         Literal["auto", "off"],
@@ -334,7 +267,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Number of spare ranks per worker group, on GPUs with --reform on. The first is for rank 0, the second for "
             "rank 1, and so on. Each holds one weight shard on that rank's device.",
-            at_least(0),
+            flag_values.at_least(0),
             remote="inherited",
         ),
     ] = 0
@@ -342,7 +275,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         tuple[str, ...],
         Flag(
             f"Optional features to turn off: {', '.join(contract.OPTIONAL)}.",
-            _features,
+            flag_values.optional_features,
             metavar="NAME",
             parse_item=lambda name: name.strip(" ,").lower().replace("_", "-"),
             remote="inherited",
@@ -361,7 +294,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         tuple[int, ...],
         Flag(
             "Idle GPUs of this host that may replace failed GPUs. They are numbered as for --base-gpu-id.",
-            lambda indices: at_least(0)(min(indices, default=0)),
+            lambda indices: flag_values.at_least(0)(min(indices, default=0)),
             metavar="INDEX",
             parse_item=int,
             remote="own",
@@ -374,7 +307,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "this flag, the group restarts on its remaining nodes after --lease. It then waits as long as its last "
             "start took (at least 60 s) before it quarantines the lost node and uses a spare node. A group that has "
             "never started waits for --start-timeout.",
-            _non_negative_seconds,
+            flag_values.non_negative_seconds,
         ),
     ] = None
     # See `runtime.supervisor.warm_standby`.
@@ -403,7 +336,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "Delay before the first restart of a failed worker group. The delay doubles with each further failure; a "
             "delay of 0 is followed by 0.5 s. A group on this host restarts without delay if it had delivered tokens "
             "before it failed, requests are waiting, and no other group is serving.",
-            _non_negative_seconds,
+            flag_values.non_negative_seconds,
             remote="inherited",
             relay_mode=True,
         ),
@@ -412,7 +345,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         float,
         Flag(
             "Maximum delay between restarts of a worker group.",
-            _non_negative_seconds,
+            flag_values.non_negative_seconds,
             remote="inherited",
             relay_mode=True,
         ),
@@ -426,7 +359,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "group's second failed start. The launch keeps retrying "
             "while other GPUs or layouts are left to try, a node is awaited, or a drain or a quarantine holds a group. "
             "A server with --listen or --worker-urls and the offline engine never give up. 0 retries forever.",
-            _non_negative_seconds,
+            flag_values.non_negative_seconds,
             remote="inherited",
         ),
     ] = 1800.0
@@ -435,7 +368,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Timeout in each worker group for control requests such as a cache flush, a weight update or a LoRA load. "
             "A group that exceeds it is restarted, so set it above the duration of the slowest weight update.",
-            _positive_seconds,
+            flag_values.positive_seconds,
             remote="inherited",
         ),
     ] = 600.0
@@ -445,7 +378,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Directory to which a trainer publishes weight versions. A rolling update starts when its file `latest` "
             "names a new version.",
-            _directory,
+            flag_values.directory,
             metavar="FOLDER",
         ),
     ] = None
@@ -464,7 +397,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Record the tokens of a non-streaming request in the journal in batches of this size. A failover "
             "recomputes the unrecorded ones.",
-            at_least(1),
+            flag_values.at_least(1),
         ),
     ] = 4
     shadow_memory: Annotated[
@@ -474,20 +407,24 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "when the host runs low. 0 disables replication. Without this flag, all ranks together use at most a "
             "quarter of the memory that is free at startup, or half under a container's own limit. They use less if "
             "HiCache, CPU offloading, the weights' page cache and the ranks need it. Default: twice the KV pool.",
-            _non_negative_number,
+            flag_values.non_negative_number,
             metavar="GIB",
             remote="inherited",
         ),
     ] = None
     shadow_min_context: Annotated[
         int,
-        Flag("Do not replicate the KV cache of contexts with fewer tokens than this.", at_least(0), remote="inherited"),
+        Flag(
+            "Do not replicate the KV cache of contexts with fewer tokens than this.",
+            flag_values.at_least(0),
+            remote="inherited",
+        ),
     ] = 16
     shadow_bandwidth: Annotated[
         float,
         Flag(
             "Bandwidth limit per rank for KV cache replication, in MB/s. 0: no limit.",
-            _non_negative_number,
+            flag_values.non_negative_number,
             metavar="MB_S",
             remote="inherited",
         ),
@@ -506,7 +443,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Fraction (0 to 1) of the requests resumed from replicated KV whose KV is also recomputed and compared. "
             "Results are in the log and in /kevlar/status. Above 0, groups load no replicated KV ahead of a migration.",
-            _fraction,
+            flag_values.fraction,
             metavar="SHARE",
             remote="inherited",
         ),
@@ -516,7 +453,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Tokens that audits for silent corruption may compute, as a fraction (0 to 1) of those that a worker group "
             "computes for clients. 0: no audits.",
-            _fraction,
+            flag_values.fraction,
             metavar="SHARE",
         ),
     ] = 0.01
@@ -540,7 +477,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Send a keep-alive on a started stream that has been idle for this long, so that proxies keep it open. "
             "Clients ignore it. 0: no keep-alives.",
-            _non_negative_seconds,
+            flag_values.non_negative_seconds,
             relay_mode=True,
         ),
     ] = 15.0
@@ -557,14 +494,14 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         float,
         Flag(
             "How long a resumable stream is retained after it finishes, or keeps running without a client.",
-            _positive_seconds,
+            flag_values.positive_seconds,
         ),
     ] = 60.0
     stream_memory: Annotated[
         int,
         Flag(
             "Maximum memory, in MiB, for the request bodies and responses of all resumable streams.",
-            at_least(1),
+            flag_values.at_least(1),
             metavar="MIB",
         ),
     ] = 256
@@ -573,7 +510,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Maximum memory, in MiB, for the preprocessed images, video and audio of all in-flight requests. One "
             "megapixel takes 24 MB. Further requests wait for memory before they are preprocessed.",
-            at_least(1),
+            flag_values.at_least(1),
             metavar="MIB",
         ),
     ] = 8192
@@ -598,13 +535,13 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Serve /kevlar/ (dashboard, status, maintenance), /workers and /metrics on this port instead of --port. "
             "0: serve them on --port.",
-            port,
+            flag_values.port,
             metavar="PORT",
             relay_mode=True,
         ),
     ] = 0
     admin_host: Annotated[
-        str, Flag("Bind address for --admin-port.", _bind_address, metavar="ADDRESS", relay_mode=True)
+        str, Flag("Bind address for --admin-port.", flag_values.bind_address, metavar="ADDRESS", relay_mode=True)
     ] = "127.0.0.1"
     admin_key_optional: Annotated[
         bool,
@@ -629,7 +566,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "When one crashes, its requests resume on another.",
             address_flags.usable_urls,
             metavar="URL",
-            parse_item=url,
+            parse_item=flag_values.url,
             relay_mode=True,
         ),
     ] = ()
@@ -657,7 +594,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Route only to external workers that serve the model under this name: their --served-model-name, or "
             "their --model-path if they have none.",
-            _not_empty,
+            flag_values.not_empty,
             metavar="NAME",
             relay_mode=True,
         ),
@@ -675,27 +612,27 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         tuple[str, ...],
         Flag(
             "Label selector for worker pods. A pod must have all of the labels.",
-            _labels,
+            flag_values.labels,
             metavar="KEY=VALUE",
             relay_mode=True,
         ),
     ] = ()
     prefill_selector: Annotated[
         tuple[str, ...],
-        Flag("Label selector for prefill pods.", _labels, metavar="KEY=VALUE", relay_mode=True),
+        Flag("Label selector for prefill pods.", flag_values.labels, metavar="KEY=VALUE", relay_mode=True),
     ] = ()
     decode_selector: Annotated[
         tuple[str, ...],
-        Flag("Label selector for decode pods.", _labels, metavar="KEY=VALUE", relay_mode=True),
+        Flag("Label selector for decode pods.", flag_values.labels, metavar="KEY=VALUE", relay_mode=True),
     ] = ()
     service_discovery_port: Annotated[
-        int, Flag("Port on which the discovered pods serve.", port, metavar="PORT", relay_mode=True)
+        int, Flag("Port on which the discovered pods serve.", flag_values.port, metavar="PORT", relay_mode=True)
     ] = 80
     service_discovery_namespace: Annotated[
         str | None,
         Flag(
             "Kubernetes namespace to watch. Default: all namespaces, which requires cluster-wide permissions.",
-            _not_empty,
+            flag_values.not_empty,
             metavar="NAME",
             relay_mode=True,
         ),
@@ -743,7 +680,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "imbalanced, the request goes to the group with the longest cached prefix. Otherwise it goes to the least "
             "loaded group. Without this flag and --balance-*, a request goes to the group with the lowest estimated "
             "delay for itself and for the requests already there. Default: 0.3 if a --balance-* flag is given.",
-            _fraction,
+            flag_values.fraction,
             metavar="SHARE",
             relay_mode=True,
         ),
@@ -754,7 +691,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "With cache_aware: the load is imbalanced when a group exceeds the least loaded group by more than this "
             "many requests and also has more than --balance-rel-threshold times as many. Default: 16 if "
             "--cache-threshold or --balance-rel-threshold is given.",
-            at_least(0),
+            flag_values.at_least(0),
             relay_mode=True,
         ),
     ] = None
@@ -763,7 +700,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "With cache_aware: the load is imbalanced when a group has more than this many times the requests of the "
             "least loaded group, and also exceeds --balance-abs-threshold. Default: 1.5.",
-            _non_negative_seconds,
+            flag_values.non_negative_number,
             metavar="FACTOR",
             relay_mode=True,
         ),
@@ -818,7 +755,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Memory, in MiB, in which relay mode records streams so that it can resume them. A stream that no longer "
             "fits continues, but ends with an error if its worker crashes.",
-            at_least(1),
+            flag_values.at_least(1),
             metavar="MIB",
             relay_mode=True,
         ),
@@ -828,7 +765,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         tuple[str, ...],
         Flag(
             "CA certificate files for verifying external workers, in addition to the system's trust store.",
-            _all_readable,
+            flag_values.all_readable,
             metavar="FILE",
             relay_mode=True,
         ),
@@ -836,18 +773,22 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     client_cert_path: Annotated[
         str | None,
         Flag(
-            "Client certificate file for mutual TLS with external workers.", _readable, metavar="FILE", relay_mode=True
+            "Client certificate file for mutual TLS with external workers.",
+            flag_values.readable,
+            metavar="FILE",
+            relay_mode=True,
         ),
     ] = None
     client_key_path: Annotated[
-        str | None, Flag("Private key file for --client-cert-path.", _readable, metavar="FILE", relay_mode=True)
+        str | None,
+        Flag("Private key file for --client-cert-path.", flag_values.readable, metavar="FILE", relay_mode=True),
     ] = None
     # See `server.limits`.
     max_concurrent_requests: Annotated[
         int,
         Flag(
             "Maximum number of concurrent requests per frontend. Further requests are queued. -1: no limit.",
-            _request_limit,
+            flag_values.request_limit,
             relay_mode=True,
         ),
     ] = -1
@@ -856,7 +797,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Maximum number of requests queued by --max-concurrent-requests. When the queue is full, a new request "
             "gets 429, or replaces a queued request of lower priority.",
-            at_least(0),
+            flag_values.at_least(0),
             relay_mode=True,
         ),
     ] = 100
@@ -864,7 +805,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         float,
         Flag(
             "A request that has been queued by --max-concurrent-requests for this long gets 408.",
-            _positive_seconds,
+            flag_values.positive_seconds,
             relay_mode=True,
         ),
     ] = 60.0
@@ -872,7 +813,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         float,
         Flag(
             "A request that takes longer than this fails with status 504, or with an error event. 0: no limit.",
-            _non_negative_seconds,
+            flag_values.non_negative_seconds,
             relay_mode=True,
         ),
     ] = 0.0
@@ -881,7 +822,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Maximum body size of a generation request, or of any request to a router, in bytes. Larger requests get "
             "413. A router in a container also rejects bodies that are too large for the container's memory limit.",
-            at_least(1),
+            flag_values.at_least(1),
             metavar="BYTES",
             relay_mode=True,
         ),
@@ -908,17 +849,19 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         int,
         Flag(
             "Dedicated port for /metrics, over plain HTTP and without an API key. 0: no dedicated port.",
-            port,
+            flag_values.port,
             metavar="PORT",
             relay_mode=True,
         ),
     ] = 0
     prometheus_host: Annotated[
-        str, Flag("Bind address for --prometheus-port.", _bind_address, metavar="ADDRESS", relay_mode=True)
+        str, Flag("Bind address for --prometheus-port.", flag_values.bind_address, metavar="ADDRESS", relay_mode=True)
     ] = "0.0.0.0"
     log_dir: Annotated[
         str | None,
-        Flag("Also write the log to this directory, which is created if needed.", _not_empty, relay_mode=True),
+        Flag(
+            "Also write the log to this directory, which is created if needed.", flag_values.not_empty, relay_mode=True
+        ),
     ] = None
     allow_version_skew: Annotated[
         bool,
@@ -932,7 +875,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Consider an external worker, the host of a remote worker group, or a peer frontend failed after this many "
             "seconds of silence.",
-            _lease_seconds,
+            flag_values.lease_seconds,
             remote="inherited",
             relay_mode=True,
         ),
@@ -943,7 +886,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "File with the secret key shared by all cluster members (generate one with python -m "
             "sglang_kevlar.cluster.keys). It must be readable only by its owner. Default: the key in "
             f"{KEY_ENVIRONMENT}.",
-            _not_empty,
+            flag_values.not_empty,
             remote="own",
         ),
     ] = None
@@ -976,7 +919,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "Address at which ranks on other hosts reach this host's ranks. Default: the local address used to reach "
             "--join, or the address of --listen.",
-            _not_empty,
+            flag_values.not_empty,
             metavar="ADDRESS",
             remote="own",
         ),

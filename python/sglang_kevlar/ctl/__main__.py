@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from sglang_kevlar import shadow_sizing
-from sglang_kevlar.config.flag_table import url
+from sglang_kevlar.config.flag_values import url
 from sglang_kevlar.config.plan import DRAIN_GRACE_S, WEIGHTS_GRACE_S
 from sglang_kevlar.ctl import tables
 from sglang_kevlar.ctl.maintenance import Maintenance

@@ -73,6 +73,14 @@ def test_every_setting_has_a_flag_with_help_and_survives_json():
         assert FLAGS[field].help
 
 
+def test_only_a_flag_that_takes_seconds_asks_for_seconds():
+    parser = cli.FlagParser(cli.PROG)
+    cli.add_flags(parser)
+    for action in parser._actions:
+        if action.type in (int, float) and action.nargs is None:
+            assert ("seconds" in FLAGS[action.dest].check(-2)) == (action.metavar == "SECONDS"), action.dest
+
+
 @pytest.mark.parametrize(
     ("argv", "flag"),
     [

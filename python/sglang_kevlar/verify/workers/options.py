@@ -7,7 +7,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from sglang_kevlar.config import cli, flag_table, given_flags
+from sglang_kevlar.config import cli, flag_values, given_flags
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.router.arguments import parsed
 from sglang_kevlar.router.launch import ALWAYS, split
@@ -58,7 +58,7 @@ def _parser() -> argparse.ArgumentParser:
         "2 nothing could be tested.",
     )
     add = parser.add_argument
-    add("--worker-urls", nargs="+", required=True, type=flag_table.url, metavar="URL", help="The SGLang servers.")
+    add("--worker-urls", nargs="+", required=True, type=flag_values.url, metavar="URL", help="The SGLang servers.")
     add("--prompt", default=DEFAULT_PROMPT, metavar="TEXT", help="The task for the model. Default: %(default)s")
     limit = "Timeout for the router's start, and for each request. Default: %(default)g."
     add("--timeout", type=float, default=DEFAULT_TIMEOUT_S, metavar="SECONDS", help=limit)

@@ -12,7 +12,8 @@ import msgspec
 
 from sglang_kevlar.config import cli, flag_table, given_flags
 from sglang_kevlar.config.address_flags import usable_key
-from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT, port
+from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT
+from sglang_kevlar.config.flag_values import port
 from sglang_kevlar.config.installation import INSTALL_COMMAND
 from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, KevlarArgs
 from sglang_kevlar.router.flags import FLAGS
