@@ -9,6 +9,7 @@ import pytest
 from kevlar_testing.sim.stall_world import RESTART_S, TOKEN_S, Place, StallWorld, play_stalls
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.stall_relief import StallRelief
 
 pytestmark = pytest.mark.gate
 
@@ -145,8 +146,9 @@ def test_a_prompt_that_hangs_its_replica_stays_there(is_external: bool, place: P
     play_stalls(script, is_external)
 
 
+@both
 @pytest.mark.parametrize("groups", [2, 3])
-def test_a_stream_that_hangs_each_replica_moves_only_once_before_a_verdict(groups: int) -> None:
+def test_a_stream_that_hangs_each_replica_moves_only_once_before_a_verdict(is_external: bool, groups: int) -> None:
     async def script(w: StallWorld) -> None:
         poison, *others = await w.streams(3, tokens=150)
         w.poisons[poison] = "decode"
@@ -155,7 +157,30 @@ def test_a_stream_that_hangs_each_replica_moves_only_once_before_a_verdict(group
         await asyncio.sleep(RESTART_S + 4)
         assert w.longest_wait_s(others) <= HANG_TIMEOUT_S + RESTART_S + 1
 
-    play_stalls(script, groups=groups)
+    play_stalls(script, is_external, groups=groups)
+
+
+@both
+@pytest.mark.parametrize("groups", [2, pytest.param(3, marks=pytest.mark.slow)])
+def test_a_stream_that_hangs_each_replica_delays_the_others_less_than_without_early_migration(
+    is_external: bool, groups: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    durations_s = []
+
+    async def script(w: StallWorld) -> None:
+        poison, *others = await w.streams(3, tokens=1200)
+        w.poisons[poison] = "decode"
+        began_at = w.loop.now
+        while any(rid in w.actor.dispatcher.in_flight for rid in others):
+            await asyncio.sleep(1)
+        assert all(len(w.text[rid]) == w.wanted[rid] for rid in others)
+        durations_s.append(w.loop.now - began_at)
+
+    play_stalls(script, is_external, groups=groups)
+    monkeypatch.setattr(StallRelief, "plan", lambda *_: {})
+    play_stalls(script, is_external, groups=groups)
+    with_migration_s, without_s = durations_s
+    assert with_migration_s < without_s
 
 
 @both

@@ -1,6 +1,6 @@
 """Replicas under load that hang or pause in any phase, with the timing of the paced engine.
 
-Our own replicas are judged by their heartbeats, and external workers by their output. Only our own get a verdict.
+Our own replicas are judged by their heartbeats, and external workers by their output.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ from kevlar_testing.sim.load_world import LoadWorld
 from sglang_cpu.pacing import Pace
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S
+from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, Loss
 from sglang_kevlar.core.heartbeat import Heartbeat, Observation, Phase
 from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership
 from sglang_kevlar.core.prefill_time import Prefill
+from sglang_kevlar.router.workers.silence import MAX_POLL_GAP_S
 from sglang_kevlar.router.workers.stall_watch import LOOK_INTERVAL_S, REPORT_INTERVAL_S, StallWatch, WorkerLook
 from sglang_kevlar.worker.messages import StartedReqOutput
 from sglang_kevlar.worker.pass_times import PassTimes
@@ -150,6 +151,9 @@ class HangingScheduler(Scheduler):
             lifecycle.watch.stall = watch.stall
             lifecycle.watch.suspicions = ("stalled",) * lifecycle.is_stalled
             world.report(world.table._suspicion_event(lifecycle.known))
+            if watch.quiet_s >= world.actor.dispatcher.args.hang_timeout:  # the verdict of `WorkerSilence`
+                loss = Loss("hang", "silent", now - watch.quiet_s, now - watch.quiet_s + MAX_POLL_GAP_S)
+                world.report(world.table.ends(lifecycle.known, lifecycle.epoch, loss, now))
 
 
 class StallWorld(LoadWorld):
