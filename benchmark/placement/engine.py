@@ -36,9 +36,9 @@ CHUNK_TOKENS = 8192
 ATTENTION_PARITY_TOKENS = 40_000
 #: the standard deviation of the logarithm of a pass's duration
 NOISE = 0.1
-#: A store holds so many KV pools. A promotion takes this share of a prefill at the start of a context.
+#: A store holds so many KV pools. The promotion of a token takes this long, which is 13 GB/s.
 STORE_POOLS = 2
-PROMOTION_SHARE = 0.3
+PROMOTION_TOKEN_S = 1e-5
 #: Decode steps are simulated together for up to this long, or until a request arrives or ends.
 MAX_DECODE_S = 0.2
 
@@ -205,7 +205,7 @@ class Engine:
                 break
             if self.store is not None:
                 promoted_tokens = max(0, self.store.cached_tokens(job.row) - cached_tokens)
-                self._promotion_s += PROMOTION_SHARE * promoted_tokens / self.gpu.prefill_tokens_per_s
+                self._promotion_s += PROMOTION_TOKEN_S * promoted_tokens
                 cached_tokens += promoted_tokens
             if not job.generated:
                 job.cached_tokens = cached_tokens

@@ -12,7 +12,7 @@ from array import array
 from collections.abc import Callable, Hashable
 from typing import Any
 
-from placement.engine import PROMOTION_SHARE, Engine, Job
+from placement.engine import PROMOTION_TOKEN_S, Engine, Job
 from placement.traces import TRACE_BLOCK
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock, group_messages
@@ -241,7 +241,7 @@ class Frontend(Failover[TraceRequest]):
             group_messages.HARDWARE: engine.gpu.name,
         }
         if engine.store is not None:
-            info[group_messages.PROMOTION_SHARE] = PROMOTION_SHARE
+            info[group_messages.PROMOTION_TOKEN_S] = PROMOTION_TOKEN_S
             info[group_messages.INHERITS_STORE] = True
             info[group_messages.KV_REUSE_TOKENS] = {"kv-replication": engine.store.pool_tokens}
         table = self._source.table

@@ -55,6 +55,28 @@ def test_two_routers_notice_each_other_and_find_each_others_conversations(replay
     assert sorted(prefilled) == [*range(10, 30)]
 
 
+def test_eight_agents_give_a_restarted_replica_a_third_of_their_next_48_turns(replay, traces, monkeypatch):
+    """The situation of ``placement/restart.py``, on simulated A10s."""
+    engines = importlib.import_module("placement.engine")
+    a10 = engines.Gpu("A10", 3900, 0.0355, 2.7e-7, 200_000)
+    chance, names, rows = Random(0), traces.PrefixNames(), []
+    for agent in range(8):
+        for tokens in range(2100, 4300, 132):
+            hash_ids = names.of([agent] * (tokens // traces.TRACE_BLOCK), tokens)
+            rows.append(traces.Row(chance.uniform(0, 2), tokens, 32, hash_ids, agent, chance.expovariate(2)))
+    submitted = []
+    submit = engines.Engine.submit
+    monkeypatch.setattr(engines.Engine, "submit", lambda *call: (submitted.append(call), submit(*call)))
+    monkeypatch.setattr(replay, "OUTAGE_S", 5)
+    jobs = replay.replay(rows, replay.OURS, replay.Deployment([a10] * 2, has_stores=True, killed=1))
+
+    *_, restarted = dict.fromkeys(engine for engine, _ in submitted)
+    returned_at = jobs[len(jobs) // 3 - 1].arrived_at + replay.OUTAGE_S
+    next_turns = [job for job in jobs if job.arrived_at > returned_at][:48]
+    assert len(next_turns) == 48
+    assert 16 <= sum((restarted, job) in submitted for job in next_turns) <= 32
+
+
 def test_a_turn_waits_for_the_last_response_and_its_pause(replay, traces, h100):
     rows = [traces.Row(0, 512, 100, (1,), client=7, pause_s=2)] * 3
     jobs = replay.replay(rows, "round robin", replay.Deployment([h100]))

@@ -41,6 +41,8 @@ RESULT_PATTERNS = {
     "compare.py": r"(?s)had to retry\) \| [^|]+ \| 0 \(.*never completed \| 0 \S+ \| 0 \("
     r".*ready again, s \| [\d.]+ \| [\d.]+ .*timeline.png",
     "extra/lone_group.py": r"\d+ responses, all exact",
+    # The restarted replica gets at least 12 of the 48 turns.
+    "placement/restart.py": r"\| our placement \| (1[2-9]|[2-4]\d) \|",
 }
 TABLE_ROW_PATTERN = r"\| --- \|\n\| .*\d"
 RUN_TIMEOUT_S = 900

@@ -26,7 +26,7 @@ from sglang_kevlar.core.group_messages import (
     HAS_HOST_CACHE,
     INHERITS_STORE,
     KV_REUSE_TOKENS,
-    PROMOTION_SHARE,
+    PROMOTION_TOKEN_S,
     QUEUE_RULES,
     REDUCED_LAYOUT,
     REQUEST_PLACES,
@@ -143,8 +143,8 @@ class ConnectedGroups:
     def _describe_caches(self, ready: GroupReady) -> None:
         """Tell placement what the group keeps beside its KV pool."""
         load = self.router.load_of(ready.group)
-        if isinstance(share := ready.init_info.get(PROMOTION_SHARE), float):
-            load.promotion_share = share
+        if isinstance(token_s := ready.init_info.get(PROMOTION_TOKEN_S), float):
+            load.promotion_token_s = token_s
         if isinstance(reused := ready.init_info.get(KV_REUSE_TOKENS), dict):
             load.stored.capacity_tokens = reused.get("kv-replication") or load.stored.capacity_tokens
         if not ready.init_info.get(INHERITS_STORE):

@@ -14,7 +14,7 @@ from sglang_kevlar.core.step_times import ReferenceSteps, Sample
 
 #: for a worker that does not report the size of its KV cache
 ASSUMED_CAPACITY_TOKENS = 500_000
-#: for a group that has not measured a promotion
+#: for a group that does not report the time of a promotion
 ASSUMED_PROMOTION_SHARE = 0.5
 #: `Speed` follows so many of the latest samples of decode steps, and needs so many for a regression.
 STEP_SAMPLES, MIN_STEP_SAMPLES = 128, 16
@@ -87,8 +87,8 @@ class GroupLoad:
     hash_seed: int = 0
     #: `KnownGroup.stored`
     stored: PrefixIndex = field(default_factory=PrefixIndex)
-    #: The time to promote a token from there, over the time to prefill it. A rank promotes only if that is faster.
-    promotion_share: float = ASSUMED_PROMOTION_SHARE
+    #: the time to promote a token from there; 0 if that is unknown
+    promotion_token_s: float = 0.0
     speed: Speed = field(default_factory=Speed)
 
     @property
@@ -117,6 +117,13 @@ class GroupLoad:
         if (reduced := self.lifecycle.reduced) is None or self.speed.steps:
             return self.lifecycle.slowdown
         return self.lifecycle.slowdown / reduced.share
+
+    @property
+    def promotion_share(self) -> float:
+        """The time to promote a token, over the time to prefill it. A rank promotes only if that is faster."""
+        if not self.promotion_token_s:
+            return ASSUMED_PROMOTION_SHARE
+        return min(1.0, self.promotion_token_s / self.speed.prefill_token_s)
 
     def add(self, tokens: int, adapter: str | None) -> None:
         self.requests += 1

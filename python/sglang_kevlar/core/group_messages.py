@@ -42,8 +42,8 @@ START_S = "start_s"
 KV_REUSE_TOKENS = "kv_reuse_tokens"
 #: by name: what must be equal if two groups are to use each other's KV (`config.kv_identity`)
 KV_IDENTITY = "kv_identity"
-#: `GroupLoad.promotion_share`; None if the self-check has not measured it
-PROMOTION_SHARE = "promotion_share"
+#: `GroupLoad.promotion_token_s`
+PROMOTION_TOKEN_S = "promotion_token_s"
 #: whether the first rank has found its predecessor's KV in the store
 INHERITS_STORE = "inherits_store"
 #: the address at which ranks of other hosts reach the rank's shadow store

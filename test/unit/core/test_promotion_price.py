@@ -1,4 +1,4 @@
-"""Placement prices the KV in a group's store at the speed that the group has measured."""
+"""Placement prices the KV in a group's store at the time that its promotion takes."""
 
 from __future__ import annotations
 
@@ -7,20 +7,26 @@ import asyncio
 import pytest
 
 from kevlar_testing.fakes.actor_world import World, play
-from sglang_kevlar.core.group_messages import INHERITS_STORE, KV_REUSE_TOKENS, PROMOTION_SHARE
+from sglang_kevlar.core.group_messages import INHERITS_STORE, KV_REUSE_TOKENS, PROMOTION_TOKEN_S
 from sglang_kevlar.core.placement import Cause, Demand, prefill_tokens, prefill_work
 from sglang_kevlar.kv.replication.payoff import Speeds
 
 
 @pytest.mark.parametrize(
-    ("speeds", "tokens"),
-    [(Speeds(1e-5, 1e-4), 100), (Speeds(3e-4, 1e-4), 1000), (Speeds(), 500)],
-    ids=["faster than a prefill", "slower, so the rank recomputes", "not measured"],
+    ("info", "tokens"),
+    [
+        ({PROMOTION_TOKEN_S: Speeds(promotion_s=2e-5).expected_promotion_s(6000)}, 100),
+        ({PROMOTION_TOKEN_S: Speeds(promotion_s=6e-4).expected_promotion_s(6000)}, 1000),
+        ({PROMOTION_TOKEN_S: Speeds().expected_promotion_s(6000)}, 10),
+        ({"promotion_share": 0.1}, 500),
+    ],
+    ids=["faster than a prefill", "slower, so the rank recomputes", "too little KV to be timed", "an older version"],
 )
-def test_stored_tokens_cost_the_measured_share_of_a_prefill(speeds: Speeds, tokens: int) -> None:
+def test_stored_tokens_cost_the_time_of_their_promotion(info: dict[str, float], tokens: int) -> None:
     async def script(world: World) -> None:
-        await world.ready(0, **{PROMOTION_SHARE: speeds.promotion_share})
+        await world.ready(0, **info)
         load = world.actor.groups.router.load_of(0)
+        load.speed.prefill_token_s = 2e-4
         assert prefill_tokens(Demand(Cause.FAILOVER, 1000, kv_holder=0), load, 0) == pytest.approx(tokens)
 
     play(script)
@@ -28,7 +34,7 @@ def test_stored_tokens_cost_the_measured_share_of_a_prefill(speeds: Speeds, toke
 
 def test_a_promotion_costs_no_more_for_each_token_of_a_long_context() -> None:
     async def script(world: World) -> None:
-        await world.ready(0, **{PROMOTION_SHARE: 0.1})
+        await world.ready(0, **{PROMOTION_TOKEN_S: 1e-5})
         load = world.actor.groups.router.load_of(0)
         assert prefill_work(Demand(Cause.FAILOVER, 100_000, kv_holder=0), load, 0) == pytest.approx(10_000)
 

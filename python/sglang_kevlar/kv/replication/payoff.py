@@ -20,6 +20,8 @@ SAMPLE_LIFETIME_S = 600.0
 CHECKPOINT_TRAFFIC = 2
 #: and more often if a failover would otherwise prefill for longer than this, or more than so many tokens.
 MAX_RECOMPUTE_S, MAX_INTERVAL_TOKENS = 0.25, 4096
+#: A promotion's time for each token, and the speed of its copy: about what ``benchmark/shadow_scale.py`` measures.
+ASSUMED_LOOKUP_S, ASSUMED_BYTES_PER_S = 1e-6, 6e9
 
 
 class Speeds(msgspec.Struct, frozen=True):
@@ -29,10 +31,9 @@ class Speeds(msgspec.Struct, frozen=True):
     #: at the start of a context
     prefill_s: float = 0.0
 
-    @property
-    def promotion_share(self) -> float | None:
-        """See `GroupLoad.promotion_share`. None if a time is unknown."""
-        return min(1.0, self.promotion_s / self.prefill_s) if self.promotion_s and self.prefill_s else None
+    def expected_promotion_s(self, token_bytes: int) -> float:
+        """For placement. The self-check times no promotion that is certain to pay, so this estimates those."""
+        return self.promotion_s or ASSUMED_LOOKUP_S + token_bytes / ASSUMED_BYTES_PER_S
 
 
 def checkpoint_interval(size_tokens: int, grid_tokens: int, prefill_s: float) -> int:
