@@ -15,13 +15,16 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
+from urllib.parse import urlsplit
 
 import numpy as np
 import pytest
 
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import KevlarArgs, Paths, window_name
 from sglang_kevlar.features import preparation
 from sglang_kevlar.kv import transport
+from sglang_kevlar.kv.replication.sockets import Network
 from sglang_kevlar.kv.transport import Transport, TransportError, mooncake
 from sglang_kevlar.runtime.launcher import prepare
 
@@ -200,6 +203,23 @@ def test_ipv4_and_ipv6_hosts_are_reachable(name: str, host: str) -> None:
     assert done.returncode == 0, done.stderr
     assert target.checksum(0, SIZE) == zlib.crc32(bytes([7]) * SIZE)
     target.kill()
+
+
+def test_a_store_on_all_ipv6_addresses_takes_ipv4_peers_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A pod with ``--host ::`` may have siblings that reach it by IPv4."""
+    if not has_ipv6():
+        pytest.skip("this machine has no IPv6")
+    monkeypatch.setenv(keys.ENVIRONMENT, keys.generate())
+    network = Network(keys.load(None))
+    port = network.bind("::")
+    store = network.listen(port, SIZE)
+    try:
+        for number in (urlsplit(port.endpoint).port, *network.listen_on_extra_ports(store, port)):
+            for host in ("127.0.0.1", "::1"):
+                socket.create_connection((host, number), timeout=10).close()
+    finally:
+        store.close(linger=0)
+        network.close()
 
 
 def has_ipv6() -> bool:

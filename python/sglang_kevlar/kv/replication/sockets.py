@@ -60,7 +60,8 @@ class Network:
         self._check(host)
         try:
             family, *_, address = network.getaddrinfo(host, 0, type=network.SOCK_STREAM)[0]
-            listener = network.create_server(address, family=family)
+            takes_ipv4_too = address[0] == "::" and network.has_dualstack_ipv6()  # as ZeroMQ's extra ports do
+            listener = network.create_server(address, family=family, dualstack_ipv6=takes_ipv4_too)
         except OSError as error:
             raise TransportError(f"cannot listen on {host}: {error}") from None
         listener.setblocking(False)
