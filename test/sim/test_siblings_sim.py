@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from functools import partial
 from typing import Any
 
 import pytest
 
+from kevlar_testing.sim import siblings_fleet
 from kevlar_testing.sim import siblings_rules as rules
 from kevlar_testing.sim import siblings_scenarios as scenarios
-from kevlar_testing.sim.siblings_fleet import NO_RETRIES, SMG, Fleet, Router, play_fleet
+from kevlar_testing.sim.siblings_fleet import NO_RETRIES, SMG, ClientRequest, Fleet, Router, play_fleet
+from kevlar_testing.sim.siblings_pod import Pod
+from kevlar_testing.sim.stall_world import TOKEN_S
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.batch_sizes import BatchSize
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.fleet import stays_as_suspect
@@ -205,6 +210,103 @@ def test_a_broken_rule_is_caught(rule: str, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(*variant)
     with pytest.raises(AssertionError, match=violation):
         play_rule(rule)
+
+
+# ---- stalls
+
+HANG_S = 25
+
+
+@pytest.fixture
+def real_hang_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(siblings_fleet, "HANG_TIMEOUT_S", KevlarArgs().hang_timeout)
+
+
+async def begin_streams(fleet: Fleet, pod: Pod, count: int, tokens: int, prompt: int) -> list[ClientRequest]:
+    streams = [fleet.new_request(tokens, prompt) for _ in range(count)]
+    for stream in streams:
+        fleet.send(stream, pod)
+    await fleet.until(lambda: all(each.has_token for each in streams), "the streams begin")
+    await asyncio.sleep(2)
+    return streams
+
+
+async def longest_stall_s(fleet: Fleet, streams: list[ClientRequest], seconds: float) -> float:
+    """Within the next seconds, after which the clients leave."""
+    for stream in streams:
+        stream.longest_wait_s = 0
+    await asyncio.sleep(seconds)
+    assert not any(stream.error for stream in streams)
+    for stream in streams:
+        fleet.leave(stream)
+    return max(stream.longest_wait_s for stream in streams)
+
+
+@pytest.mark.usefixtures("real_hang_timeout")
+def test_a_stream_that_a_lender_returns_leaves_its_stalled_replica_again() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        home, other = await fleet.start(2)
+        streams = await begin_streams(fleet, home, 4, tokens=600, prompt=32)
+        home.stall(HANG_S)
+        other.siblings.lender._fits = returning(False)
+        fleet.loop.call_later(4, delattr, other.siblings.lender, "_fits")
+        assert await longest_stall_s(fleet, streams, HANG_S + 2) <= 7
+        assert all(stream.loans > 1 for stream in streams)
+
+    play_fleet(scenario)
+
+
+@pytest.mark.usefixtures("real_hang_timeout")
+def test_new_requests_get_only_the_places_that_the_streams_of_a_stalled_replica_do_not_need() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        async def send_new_requests() -> None:
+            for request in new_requests:
+                await asyncio.sleep(0.5)
+                fleet.send(request, home)
+
+        home, _ = await fleet.start(2)
+        streams = await begin_streams(fleet, home, 6, tokens=600, prompt=4000)
+        new_requests = [fleet.new_request(200, 32) for _ in range(12)]
+        home.stall(HANG_S)
+        fleet.spawn(send_new_requests())
+        assert await longest_stall_s(fleet, streams, HANG_S + 2) <= 12
+        assert sum(request.has_token and request.loans > 0 for request in new_requests) == fleet.engine.places - 6
+
+    play_fleet(scenario)
+
+
+@pytest.mark.usefixtures("real_hang_timeout")
+@pytest.mark.parametrize(("stall_s", "most_s"), [(4, 6), (HANG_S, 15)], ids=["a pause", "a hang"])
+def test_long_contexts_leave_a_stalled_lender_gradually(stall_s: float, most_s: float) -> None:
+    async def scenario(fleet: Fleet) -> None:
+        fleet.restart_s = 8
+        home, other = await fleet.start(2)
+        streams = await begin_streams(fleet, home, 6, tokens=1000, prompt=4000)
+        home.kill_rank()
+        await fleet.until(lambda: home.is_ready and home.actor.groups.count_borrowed() == 6, "the replica is back")
+        home.known[0].lifecycle.prefill_time.token_s = TOKEN_S  # as a rank would report it
+        await asyncio.sleep(25)  # until no stream is a suspect
+        other.stall(stall_s)
+        assert await longest_stall_s(fleet, streams, HANG_S + 2) <= most_s
+
+    play_fleet(scenario)
+
+
+def test_a_sibling_with_other_weights_gets_no_request() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        home, _ = await fleet.start(2)
+        home.actor.groups.borrowing._weights_id = "one"
+        for channel in home.actor.groups.borrowed.values():
+            channel.lifecycle.weights_id = "another"
+        home.kill_rank()
+        fleet.send(request := fleet.new_request(10, 32), home)
+        await fleet.until(lambda: request.error is not None, "the request ends")
+        assert home.actor.groups.borrowed and not fleet.loans
+
+    play_fleet(scenario)
+
+
+# ---- admin calls
 
 
 def test_an_abort_ends_a_request_whose_return_has_just_arrived(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -280,8 +280,13 @@ class Judge:
         return max((strike.run_s for strike in self._trial_strikes(request)[1:]), default=0.0)
 
     def may_be_relieved(self, request: InFlight, stall: Stall) -> bool:
-        """Whether a request may leave a stalled group. A suspect stays: it would stall the next group too."""
-        is_suspect = self.has_streak(request) or self.standing(request) is not Standing.FREE
+        """Whether a request may leave a stalled group. A suspect stays: it would stall the next group too.
+
+        One that has left during this stall, and was sent back, is no more suspect than at first.
+        """
+        here = request.attempt.group, request.attempt.epoch
+        has_failed_elsewhere = any(strike.incident.id != here for strike in self._streak(request))
+        is_suspect = has_failed_elsewhere or self.standing(request) is not Standing.FREE
         return not is_suspect and not _may_hang_in_prefill(request, stall)
 
     def is_unexplained(self, incidents: Sequence[Incident], requests: Iterable[InFlight]) -> bool:

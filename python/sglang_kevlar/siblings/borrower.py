@@ -12,6 +12,7 @@ Borrowing must not spread a failure. So these requests wait for their own replic
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
@@ -30,6 +31,7 @@ from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.queue_report import MAX_RESERVED_TOKENS
+from sglang_kevlar.core.stall_relief import StallRelief
 from sglang_kevlar.core.weights_name import may_be_same
 from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.siblings.protocol import Marks, Need, Return
@@ -85,6 +87,10 @@ class Borrower(Borrowing, RequestHooks):
         #: the calls with a suspect
         self._suspect_calls: set[Call] = set()
         self._has_waiting_streams = False
+        #: The streams that are yet to leave a stalled own replica, with their KV. Found at most once in each poll.
+        self._stalled_streams: dict[InFlight, int] | None = None
+        #: of each sibling that has stalled while the own replica is healthy
+        self._reliefs: dict[Channel, StallRelief] = {}
         source.aborted_by = self._aborted_by
         source.on_offer = self._on_offer
         self._groups.borrowing = self
@@ -95,7 +101,9 @@ class Borrower(Borrowing, RequestHooks):
         if self.stays_home(request) or self._refusal():
             return
         is_stream = bool(request.delivered_tokens)
-        if not is_stream and (self._has_waiting_streams or self._may_repeat_crash(request.entry.prompt_tokens)):
+        if not is_stream and self._would_delay_streams(request):
+            return
+        if not is_stream and self._may_repeat_crash(request.entry.prompt_tokens):
             return
         only = self._only_lender_for(request)
         for sibling in self._usable():
@@ -103,6 +111,29 @@ class Borrower(Borrowing, RequestHooks):
             is_allowed = only is None or only is sibling.channel
             if is_open and is_allowed and self._fits(request, sibling) and self._keeps_batch_limit(request, sibling):
                 yield sibling.id
+
+    def _would_delay_streams(self, request: InFlight) -> bool:
+        """Long contexts leave a stalled replica gradually, so the lenders' capacity is kept for them."""
+        if self._has_waiting_streams:
+            return True
+        if self._stalled_streams is None:
+            self._stalled_streams = {each: each.entry.reserved_tokens for each in self._streams_due_to_leave()}
+        if not self._stalled_streams:
+            return False
+        loads = [self._load_of(sibling) for sibling in self._usable() if sibling.offer.tokens]
+        free_places = sum(load.places - load.all_requests if load.places else math.inf for load in loads)
+        free_tokens = sum(load.capacity_tokens - load.tokens for load in loads)
+        needed_tokens = sum(self._stalled_streams.values()) + request.entry.reserved_tokens
+        return free_places <= len(self._stalled_streams) or free_tokens < needed_tokens
+
+    def _streams_due_to_leave(self) -> Iterator[InFlight]:
+        for channel in self._groups.channels.values():
+            if (stall := channel.lifecycle.watch.stall) is None:
+                continue
+            for request in self._dispatcher.requests_on(channel.group, channel.epoch):
+                is_movable_stream = bool(request.delivered_tokens) and not self.stays_home(request)
+                if is_movable_stream and self._judge.may_be_relieved(request, stall):
+                    yield request
 
     def _fits(self, request: InFlight, sibling: Sibling) -> bool:
         is_congested = sibling.link is None or sibling.link.is_congested
@@ -225,6 +256,8 @@ class Borrower(Borrowing, RequestHooks):
     def on_dispatch(self, request: InFlight, message: Any) -> None:
         if (channel := self._groups.borrowed.get(request.attempt.group)) is None:
             return
+        if self._stalled_streams:
+            self._stalled_streams.pop(request, None)
         if request.call is not None:
             self._lender_of[request.call] = channel
         if self._batch_limit.prefill_tokens:
@@ -288,12 +321,14 @@ class Borrower(Borrowing, RequestHooks):
 
         self._source.review(is_in_use)
         self._has_waiting_streams = is_borrowing and self._any_stream_waits()
+        self._stalled_streams = None
         self._send_need()
         if self._lender_of:
             calls = self._dispatcher.calls
             self._lender_of = {call: lender for call, lender in self._lender_of.items() if call in calls}
             self._suspect_calls &= calls
-        if len(self._dispatcher.waiting) or any(sibling.offer.is_stalled for sibling in self._usable()):
+        has_stalled_lender = any(sibling.offer.is_stalled for sibling in self._usable())
+        if len(self._dispatcher.waiting) or has_stalled_lender or self._reliefs:
             async with self._failover.lock:
                 self._return_to_drained_replica()
                 self._leave_stalled_siblings()
@@ -324,13 +359,14 @@ class Borrower(Borrowing, RequestHooks):
 
     def _leave_stalled_siblings(self) -> None:
         """Only for the own replica, because a request may take the stall along."""
-        if self._groups.is_borrowing():
-            return
+        now = clock.monotonic()
+        before, self._reliefs = self._reliefs, {}
         for sibling in self._usable():
-            if sibling.offer.is_stalled:
-                requests = self._dispatcher.requests_on(sibling.id, sibling.epoch)
-                going = [each for each in requests if each.entry.had_token and not self._judge.has_streak(each)]
-                self._take_back(going, sibling)
+            if (channel := sibling.channel) is None or not sibling.offer.is_stalled:
+                continue
+            relief = self._reliefs[channel] = before.get(channel) or StallRelief(channel, self._dispatcher, now)
+            if not self._groups.is_borrowing():
+                self._take_back([each for each in relief.plan(now) if each.entry.had_token], sibling)
 
     async def recall(self) -> None:
         """Take all requests back, as before a pause."""

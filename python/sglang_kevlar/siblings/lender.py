@@ -194,7 +194,7 @@ class Lender(RequestHooks):
             other_requests=max(0, load.all_requests - len(client.requests)),
             tokens=used_tokens + self._capacity(replica).spare_tokens if self._takes_requests(replica) else 0,
             takes_new_requests=not self._streams_wait(),
-            is_stalled=replica.is_stalled or replica.held_up,
+            is_stalled=_makes_no_progress(replica),
             quiet_s=replica.watch.quiet.reported_s(clock.monotonic()),
             takes_kv=replica.features_off.isdisjoint(("kv-replication", "kv-promotion")),
         )
@@ -264,9 +264,7 @@ class Lender(RequestHooks):
         now, replica = clock.monotonic(), client.replica
         if replica is None or replica.is_over:
             return
-        # A borrower that pauses for the same reason is about to move its streams here.
-        is_urgent = client.offer is not None and replica.watch.quiet.reported_s(now) > client.offer.quiet_s
-        if now < client.offer_due_at and not is_urgent:
+        if now < client.offer_due_at and not _is_misleading(client.offer, replica, now):
             return
         client.offer_due_at = now + (BORROWING_OFFER_INTERVAL_S if client.need.is_borrowing else OFFER_INTERVAL_S)
         if (offer := self._offer_for(client, replica)) != client.offer:
@@ -358,6 +356,17 @@ class Lender(RequestHooks):
         for request in [each for each in self._loans if in_flight.get(each.entry.rid) is not each]:
             self.hand_back(request, "it has ended with an error")
         self.review()
+
+
+def _makes_no_progress(replica: GroupLifecycle) -> bool:
+    return replica.is_stalled or replica.held_up
+
+
+def _is_misleading(offer: Offer | None, replica: GroupLifecycle, now: float) -> bool:
+    """Whether a borrower might move streams by this offer in vain: here if it pauses for the same reason, or away."""
+    if offer is None:
+        return False
+    return replica.watch.quiet.reported_s(now) > offer.quiet_s or _makes_no_progress(replica) != offer.is_stalled
 
 
 def _keeps_batch_limit(client: Client, load: GroupLoad) -> bool:
