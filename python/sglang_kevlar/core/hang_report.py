@@ -75,6 +75,10 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         return any(package in frame.file for frame in self.stacks.main for package in _COMMUNICATION)
 
     @property
+    def waits_for_gpu(self) -> bool:
+        return any("torch/cuda/" in frame.file and frame.function == "synchronize" for frame in self.stacks.main)
+
+    @property
     def whereabouts(self) -> str:
         """Continues "the process is"."""
         if self.state in _STOPS:
@@ -113,6 +117,9 @@ def _odd_processes(late: Sequence[Snapshot]) -> list[Snapshot]:
     detokenizers = [each for each in late if site_of(each.name) == "detokenizer"]
     ranks = [each for each in late if site_of(each.name) == "rank"]
     candidates = [each for each in ranks if not each.is_communicating] or ranks
+    most_wait_for_gpu = 2 * len(candidates) > len(ranks) and all(each.waits_for_gpu for each in candidates)
+    if most_wait_for_gpu:  # presumably in a collective that another rank has not launched
+        candidates = ranks
     # A rank may also wait for the others through its GPU, in any line. So the most common stack is the innocent one.
     places = _grouped(candidates, _place)
     most = max(map(len, places), default=0)

@@ -14,6 +14,7 @@ BROADCAST = Frame("torch/distributed/distributed_c10d.py", 3, "broadcast")
 KERNEL = Frame("attention.py", 4, "forward")
 #: on a GPU, a rank waits for the others wherever it reads a tensor
 READS_TENSOR = Frame("sampler.py", 5, "sample")
+SYNCHRONIZE = Frame("torch/cuda/streams.py", 6, "synchronize")
 
 
 def rank(number: int, frame: Frame | None, *collectives: Collective, **fields: Any) -> Snapshot:
@@ -29,6 +30,8 @@ def rank(number: int, frame: Frame | None, *collectives: Collective, **fields: A
         ([BROADCAST, ALL_REDUCE, KERNEL, ALL_REDUCE], f"rank2 is at {KERNEL}"),
         ([KERNEL, KERNEL, ALL_REDUCE, KERNEL], f"rank0, rank1, rank3 are at {KERNEL}"),
         ([READS_TENSOR, READS_TENSOR, KERNEL, READS_TENSOR], f"rank2 is at {KERNEL}"),
+        ([SYNCHRONIZE, SYNCHRONIZE, ALL_REDUCE, SYNCHRONIZE], f"rank2 is at {ALL_REDUCE}"),
+        ([ALL_REDUCE, SYNCHRONIZE], f"rank1 is at {SYNCHRONIZE}"),
         ([ALL_REDUCE, BROADCAST, ALL_REDUCE, ALL_REDUCE], f"rank1 is at {BROADCAST}"),
         ([ALL_REDUCE, None], "rank1 is in native code that holds the GIL, or without CPU time"),
         ([None, None, KERNEL, None], f"rank2 is at {KERNEL}"),
