@@ -14,6 +14,7 @@ from kevlar_testing.fakes.mock_worker import StandIn
 from kevlar_testing.fakes.relay_world import eventually
 from kevlar_testing.net.worker_proxies import worker_proxy
 from sglang_kevlar.router.workers import monitor, source
+from sglang_kevlar.router.workers.adapters import adapter_of
 from sglang_kevlar.server.group_admin import GroupAdmin
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
@@ -131,6 +132,22 @@ async def test_restart_behind_a_proxy_is_noticed_although_no_poll_fails(fleet) -
 
 
 # ---- adapters --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("fields", "adapter"),
+    [
+        ({"model": "m"}, None),
+        ({"model": "m", "lora_path": [None, "b"]}, "b"),
+        ({"model": "m:a", "lora_path": "b"}, "a"),
+        ({"model": "m: ", "lora_path": "b"}, "b"),
+        ({"model": "any:team:v1"}, "team:v1"),
+        ({"model": "s3://bucket/m", "lora_path": "b"}, "b"),
+        ({"model": "s3://bucket/m:team:v1"}, "team:v1"),
+    ],
+)
+def test_relay_mode_reads_the_adapter_as_sglang_does(fields: dict[str, object], adapter: str | None) -> None:
+    assert adapter_of(fields, ["m", "s3://bucket/m"]) == adapter
 
 
 async def load_adapter(ours: Fleet, *groups: int) -> None:

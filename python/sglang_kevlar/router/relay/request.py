@@ -21,7 +21,6 @@ from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate, ignores_eos
 from sglang_kevlar.router.relay.resume.stream import RelayedStream
 from sglang_kevlar.router.shared.output_limit import output_limit
-from sglang_kevlar.router.workers.adapters import adapter_of
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 
@@ -50,6 +49,7 @@ class RelayedRequest(InFlight):
         entry: Entry,
         job: RelayJob,
         prompt: PromptEstimate,
+        adapter: str | None,
         response: ClientResponse,
         make_attempt: Callable[[RelayedRequest, Attempt], object],
     ) -> None:
@@ -57,7 +57,7 @@ class RelayedRequest(InFlight):
         self.rids: dict[str, None] = {}
         self.max_new_tokens = output_limit(job.http.fields)
         self.ignores_eos = ignores_eos(job.http.fields)
-        self._adapter = adapter_of(job.http.fields)
+        self._adapter = adapter
         self.job = job
         self.prompt = prompt
         self.response = response

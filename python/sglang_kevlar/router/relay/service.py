@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -31,6 +31,7 @@ from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.relay.worker_client import WorkerClient, runs_model
 from sglang_kevlar.router.workers import own_trouble
+from sglang_kevlar.router.workers.adapters import adapter_of
 from sglang_kevlar.router.workers.admin_key import admin_key_of
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.table import ExternalWorker
@@ -102,6 +103,11 @@ class Relay(RequestHooks):
         channels = (groups.channels[group] for group in sorted(loads, key=lambda group: loads[group].all_requests))
         return [channel for channel in channels if isinstance(channel, WorkerChannel)]
 
+    def _served_names(self) -> Iterator[str]:
+        for channel in self._failover.groups.channels.values():
+            if isinstance(channel, WorkerChannel):
+                yield channel.server.served_name
+
     def choose(self) -> WorkerChannel | None:
         """The worker for the current request, by --policy but without a look at the prompt; None if none serves."""
         chosen, serving = self._failover.groups.router.for_unparsed(routing_key.get()), self.serving()
@@ -161,7 +167,8 @@ class Relay(RequestHooks):
             pinned_group=None,
             call=None,
         )
-        request = RelayedRequest(entry, job, prompt, response, self._make_attempt)
+        adapter = adapter_of(job.http.fields, self._served_names())
+        request = RelayedRequest(entry, job, prompt, adapter, response, self._make_attempt)
         if runs_model(job.http.method, job.http.path) and job.reason is not None:
             request.priority = self._failover.groups.queue_rules.priority_of(job.http.fields.get("priority"))
         else:

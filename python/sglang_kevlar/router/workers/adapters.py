@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from sglang_kevlar.router.workers.http import WorkerHttp
@@ -12,15 +12,21 @@ from sglang_kevlar.router.workers.server_info import ServerFacts
 MAX_UNLISTED_ADAPTERS = 10_000
 
 
-def adapter_of(fields: Mapping[str, Any]) -> str | None:
-    """The adapter in a request's body; of a batch, the first one."""
+def adapter_of(fields: Mapping[str, Any], served_names: Iterable[str]) -> str | None:
+    """The adapter that SGLang reads from a request's body; of a batch, the first one.
+
+    ``served_names``: those of the workers, which may have colons too. They are read only if ``model`` has one.
+    """
+    model = fields.get("model")
+    if isinstance(model, str) and ":" in model:
+        names = (name for name in served_names if model == name or model.startswith(f"{name}:"))
+        base_model = next(names, model.partition(":")[0])
+        if adapter := model[len(base_model) + 1 :].strip():
+            return adapter
     named = fields.get("lora_path")
     if isinstance(named, list):
         named = next(filter(None, named), None)
-    if named:
-        return str(named)
-    base_model, _, adapter = str(fields.get("model")).rpartition(":")
-    return (adapter.strip() or None) if base_model else None
+    return str(named) if named else None
 
 
 async def add_listed_adapters(known: set[str], http: WorkerHttp, facts: ServerFacts, timeout_s: float) -> None:

@@ -167,7 +167,7 @@ class PdPairs:
         prefill fails. Raises FaultError, PrefillRefusedError.
         """
         body, tokens, blocks = prefill.body, prefill.prompt_tokens, prefill.blocks
-        adapter = adapter_of(body)
+        adapter = adapter_of(body, (channel.server.served_name for channel in self._channels.values()))
         partners = {each for each in decode.partners if each.serves and adapter in each.adapters} or decode.partners
         largest = max((each.max_context_tokens for each in partners if each.serves), default=0)
         loads = self._router.with_weights(decode.weights).values()
