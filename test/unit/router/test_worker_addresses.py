@@ -9,6 +9,7 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from aiohttp import web
 
 from kevlar_testing.fakes.mock_worker import StandIn
 from kevlar_testing.fakes.relay_world import count_to, eventually, router
@@ -57,6 +58,20 @@ async def test_server_to_which_a_name_has_moved_is_probed(monkeypatch, model: st
         await resolver.answers("127.0.0.2")
         assert len(ours.core.kevlar_status()["failovers"]) == failovers
     await asyncio.gather(old.die(), new.die())
+
+
+async def test_rate_limit_at_the_new_address_of_a_name_is_no_other_server(monkeypatch) -> None:
+    async def refuse(request: web.BaseRequest) -> web.Response:
+        return web.Response(status=429)
+
+    resolver, worker = Resolver(monkeypatch), await StandIn().start()
+    await (proxy := web.ServerRunner(web.Server(refuse))).setup()
+    await web.TCPSite(proxy, "127.0.0.2", worker.port).start()
+    async with router(f"http://worker.test:{worker.port}") as ours:
+        await ours.until_serving(1)
+        await resolver.answers("127.0.0.2")
+        assert not ours.core.kevlar_status()["failovers"]
+    await asyncio.gather(worker.die(), proxy.cleanup())
 
 
 async def test_failed_lookup_is_no_exit(monkeypatch) -> None:

@@ -252,6 +252,30 @@ async def test_worker_serves_behind_a_proxy_that_does_not_forward_model_info(fle
 
 
 @slow
+async def test_dead_worker_is_lost_behind_a_proxy_that_forbids_model_info(fleet) -> None:
+    async with fleet(behind=behind(), lease=0.5) as ours:
+        proxy = ours.proxies[0]
+        proxy.reply, proxy.is_intercepted = Reply(403), lambda path: path.endswith("model_info")
+        await ours.workers[0].die()
+        await eventually(lambda: ours.failovers)
+        assert ours.failovers == ["hang"], "and not for the router's key, after --hold-timeout"
+
+
+@slow
+async def test_429_is_no_evidence_behind_a_proxy_that_does_not_forward_model_info(fleet) -> None:
+    async with fleet(behind=behind(), lease=0.1) as ours:
+        proxy = ours.proxies[0]
+
+        def is_intercepted(path: str) -> bool:
+            proxy.reply = NOT_FOUND if path.endswith("model_info") else Reply(429)
+            return True
+
+        proxy.reply, proxy.is_intercepted = NOT_FOUND, is_intercepted
+        await eventually(lambda: proxy.intercepted.count("/server_info") > 8)
+        assert ours.serving == [0, 1] and not ours.failovers
+
+
+@slow
 @pytest.mark.parametrize("change", ["strips", "buffers"])
 async def test_stream_passes_a_proxy_that_strips_its_type_or_buffers_it(fleet, change: str) -> None:
     async with fleet(1, behind=behind()) as ours:

@@ -64,12 +64,16 @@ async def readiness(http: WorkerHttp, timeout_s: float) -> tuple[int, float | No
     return status, lost_for_s if isinstance(lost_for_s, int | float) else None
 
 
-async def shows_server_info(http: WorkerHttp, timeout_s: float) -> bool:
-    """The poll of a worker whose proxy does not forward ``/model_info``. Raises OSError."""
+async def server_info_failure(http: WorkerHttp, timeout_s: float) -> int | None:
+    """The poll of a worker whose proxy does not forward ``/model_info``: None if it passes, or else its status.
+
+    Raises OSError.
+    """
     try:
-        return ModelInfo.of(*await http.ask(*SERVER_INFO_PATHS, seconds=timeout_s)) is not None
+        status, content = await http.ask(*SERVER_INFO_PATHS, seconds=timeout_s)
     except TimeoutError:
-        return True  # the route needs the scheduler, which may be in a long prefill
+        return None  # the route needs the scheduler, which may be in a long prefill
+    return status if ModelInfo.of(status, content) is None else None
 
 
 async def wait_for_replica(http: WorkerHttp, timeout_s: float) -> None:

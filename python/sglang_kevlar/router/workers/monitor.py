@@ -347,8 +347,10 @@ class WorkerMonitor:
         url = self.http.url
         try:
             status, content = await self.http.ask(*MODEL_INFO_PATHS, seconds=POLL_TIMEOUT_S)
-            if may_be_blocked(status, content) and await health.shows_server_info(self.http, POLL_TIMEOUT_S):
-                return _Reply()
+            if may_be_blocked(status, content):
+                if (failure := await health.server_info_failure(self.http, POLL_TIMEOUT_S)) is None:
+                    return _Reply()
+                status, content = failure, None
         except OSError as error:
             if cause := own_trouble.cause_of(error, url):
                 raise _OwnTroubleError(cause, is_refusal=not own_trouble.shortage(error)) from None

@@ -53,7 +53,7 @@ class NotReadyError(Exception):
 
 
 class NotAskedError(NotReadyError):
-    """The router lacks what it needs to ask the worker."""
+    """The router lacks what it needs to ask the worker, or a proxy's rate limit has refused it."""
 
 
 class UnusableWorkerError(Exception):
@@ -69,6 +69,8 @@ async def server_info(http: WorkerHttp, model_id: str | None = None) -> ServerIn
     if status in (401, 403):
         needed = "a different API key" if http.key else "an API key"
         raise UnusableWorkerError(f"requires {needed}: set --worker-api-key, or --api-key if clients send it")
+    if status == 429:
+        raise NotAskedError(f"returned status {status}")
     if status not in (200, 404):
         raise NotReadyError(f"returned status {status}")
     if status == 404 or not isinstance(info, dict) or not isinstance(info.get("model_path"), str):
