@@ -116,6 +116,13 @@ def test_new_daemons_beside_which_every_start_is_killed_are_given_up() -> None:
     assert [group.run(KILL, None) for _ in range(MAX_FAILED_STARTS)] == [Start.MAP, Start.MAP, Start.WITHOUT_DAEMONS]
 
 
+def test_daemons_that_have_served_are_replaced_and_then_given_up_if_every_start_is_killed() -> None:
+    group = Group()
+    group.run(KILL)
+    starts = [group.run(KILL, None) for _ in range(2 * MAX_FAILED_STARTS)]
+    assert starts == [Start.MAP, Start.MAP, Start.LOAD, Start.MAP, Start.MAP, Start.WITHOUT_DAEMONS]
+
+
 def test_daemons_that_were_the_cause_stay_off_until_an_operator_restarts() -> None:
     group = Group()
     group.run(CRASH, None)

@@ -16,7 +16,7 @@ from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 CRASH_LOOP_LENGTH = 3
 #: Daemons are given up when so many sets in a row have crashed by themselves, or have ended in a crash loop.
 MAX_UNSTABLE_SETS = 2
-#: They are also given up after so many killed starts with daemons that have never served. That may be the OOM killer.
+#: After so many killed starts, daemons are replaced if they have served, and else given up. That may be the OOM killer.
 MAX_FAILED_STARTS = 3
 
 
@@ -152,11 +152,16 @@ class DaemonPolicy:
         # A rank fails by itself when its daemon is killed.
         by_itself = self._has_exited_by_itself if self._exit else _has_failed_by_itself(end)
         has_other_cause = not by_itself and not self._exit and end.kind is None  # a kill, or an optional feature
-        if self.daemons is not Daemons.PROVEN:
-            self._failed_starts += 1
-            if by_itself or self._failed_starts >= MAX_FAILED_STARTS:
+        self._failed_starts += 1
+        keeps_failing = self._failed_starts >= MAX_FAILED_STARTS
+        if self.daemons is Daemons.PROVEN:
+            may_stay = has_other_cause and not keeps_failing
+            if not may_stay:
+                self._failed_starts = 0  # their successors get as many starts
+        else:
+            if by_itself or keeps_failing:
                 self._fall_back()
-        may_stay = has_other_cause and self.daemons is not Daemons.LOADING and self.fallback is None
+            may_stay = has_other_cause and self.daemons is not Daemons.LOADING and self.fallback is None
         return "" if may_stay else self._exit or "a start has failed"
 
     def _count_unstable_set(self) -> None:
