@@ -292,6 +292,52 @@ def test_long_contexts_leave_a_stalled_lender_gradually(stall_s: float, most_s: 
     play_fleet(scenario)
 
 
+@pytest.mark.usefixtures("real_hang_timeout")
+def test_streams_return_from_a_stalled_lender_to_their_drained_replica() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        home, other = await fleet.start(2)
+        streams = await begin_streams(fleet, home, 2, tokens=600, prompt=32)
+        fleet.spawn(home.drain(50))
+        await asyncio.sleep(10)
+        assert home.actor.groups.count_borrowed() == 2
+        other.stall(HANG_S)
+        assert await longest_stall_s(fleet, streams, HANG_S + 2) <= 5
+
+    play_fleet(scenario)
+
+
+@pytest.mark.usefixtures("real_hang_timeout")
+def test_a_request_that_was_lent_after_the_lender_hung_returns_to_its_recovered_replica() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        home, other = await fleet.start(2)
+        await begin_streams(fleet, other, 1, tokens=100, prompt=32)
+        home.stall(6)
+        await asyncio.sleep(4.5)
+        other.stall(HANG_S)
+        await asyncio.sleep(0.6)
+        fleet.send(request := fleet.new_request(10, 32), home)
+        await fleet.until(lambda: request.error is not None, "the request ends")
+        assert (request.error, request.loans) == ("", 1) and request.longest_wait_s <= 5
+
+    play_fleet(scenario)
+
+
+@pytest.mark.usefixtures("real_hang_timeout")
+def test_a_pause_of_a_lender_leaves_no_suspects() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        fleet.restart_s = 20
+        home, other = await fleet.start(2)
+        streams = await begin_streams(fleet, home, 2, tokens=600, prompt=32)
+        for pod in (home, other):
+            pod.stall(4)
+            await asyncio.sleep(15)
+        assert [stream.loans for stream in streams] == [1, 1] and not home.actor.groups.count_borrowed()
+        home.kill_rank()
+        assert await longest_stall_s(fleet, streams, fleet.restart_s + 2) <= 2
+
+    play_fleet(scenario)
+
+
 def test_a_sibling_with_other_weights_gets_no_request() -> None:
     async def scenario(fleet: Fleet) -> None:
         home, _ = await fleet.start(2)

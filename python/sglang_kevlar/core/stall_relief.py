@@ -61,7 +61,7 @@ class StallRelief:
         on_source = self._dispatcher.requests_on(self._source.group, self._source.epoch)
         # Streams go first, and among them the shortest, which frees the most clients for the prefill time.
         on_source.sort(key=lambda each: (not each.delivered_tokens, -each.priority, each.entry.context_tokens))
-        leavers = dict.fromkeys(filter(self._may_leave, on_source))
+        leavers = dict.fromkeys(filter(self.may_leave, on_source))
         has_rivals = any(not each.entry.had_token and each not in leavers for each in on_source)
         keeps_places = stalled_s < CONTESTED_PLACE_S and (has_rivals or self._source.lifecycle.foreign_requests > 0)
         targets: dict[InFlight, int] = {}
@@ -93,7 +93,7 @@ class StallRelief:
             if not load.lifecycle.suspicions and load.lifecycle.watch.quiet.recent_s(now) < QUIET_SHARE * stalled_s
         }
 
-    def _may_leave(self, request: InFlight) -> bool:
+    def may_leave(self, request: InFlight) -> bool:
         is_movable = not request.is_probe and self._dispatcher.eligibility.may_move(request)
         return is_movable and self._dispatcher.judge.may_be_relieved(request, self.stall)
 
@@ -158,8 +158,8 @@ def _has_capacity(load: GroupLoad, request: InFlight) -> bool:
 
 
 def _reported_stall(lifecycle: GroupLifecycle, now: float) -> Stall:
-    """Another host says that its group has stalled, but not since when."""
+    """Another host says that its group has stalled, but not since when. A lender does not say where either."""
     since = now - MIN_STALL_S
-    if Symptom.STALLED_OUTSIDE_PASS in lifecycle.watch.symptoms:
+    if Symptom.STALLED_OUTSIDE_PASS in lifecycle.watch.symptoms or lifecycle.known.is_borrowed:
         return Stall(since, since, intake_since=since - LONG_STALL_S)
     return Stall(since, since)

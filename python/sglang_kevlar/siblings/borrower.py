@@ -84,12 +84,12 @@ class Borrower(Borrowing, RequestHooks):
         self._prefilling: list[InFlight] = []
         #: for each call in flight that has used a sibling: the last such replica
         self._lender_of: dict[Call, Channel] = {}
-        #: the calls with a suspect
-        self._suspect_calls: set[Call] = set()
+        #: the calls with a suspect, each with the incidents of lenders that made it one
+        self._suspect_calls: dict[Call, set[Incident]] = {}
         self._has_waiting_streams = False
         #: The streams that are yet to leave a stalled own replica, with their KV. Found at most once in each poll.
         self._stalled_streams: dict[InFlight, int] | None = None
-        #: of each sibling that has stalled while the own replica is healthy
+        #: of each sibling that has stalled
         self._reliefs: dict[Channel, StallRelief] = {}
         source.aborted_by = self._aborted_by
         source.on_offer = self._on_offer
@@ -170,13 +170,14 @@ class Borrower(Borrowing, RequestHooks):
         return entry.moves >= MAX_RETURNS or lost_lenders >= MAX_LOST_LENDERS
 
     def is_suspect(self, request: InFlight) -> bool:
-        if request.call in self._suspect_calls:
-            return True
+        of_call = () if request.call is None else self._suspect_calls.get(request.call, ())
+        return any(each.verdict is not Verdict.NOBODY for each in of_call) or bool(self._open_incidents(request))
+
+    def _open_incidents(self, request: InFlight) -> list[Incident]:
+        """The unexplained failures and stalls of lenders under this request."""
         siblings = self._source.table.groups
-        return any(
-            strike.incident.group in siblings and strike.incident.verdict is Verdict.OPEN and strike.run_s >= 0
-            for strike in request.entry.strikes
-        )
+        incidents = (strike.incident for strike in request.entry.strikes if strike.run_s >= 0)
+        return [each for each in incidents if each.group in siblings and each.verdict is Verdict.OPEN]
 
     def queue_key(self, request: InFlight) -> Hashable:
         """A request that fits no sibling must not hold up the smaller ones."""
@@ -236,7 +237,9 @@ class Borrower(Borrowing, RequestHooks):
         self._note_suspect_calls(requests)
 
     def _note_suspect_calls(self, requests: Sequence[InFlight]) -> None:
-        self._suspect_calls.update(each.call for each in requests if each.call is not None and self.is_suspect(each))
+        for request in requests:
+            if request.call is not None and (incidents := self._open_incidents(request)):
+                self._suspect_calls.setdefault(request.call, set()).update(incidents)
 
     def _note_incident(self, incident: Incident) -> None:
         self._incidents[incident.id] = incident
@@ -326,12 +329,12 @@ class Borrower(Borrowing, RequestHooks):
         if self._lender_of:
             calls = self._dispatcher.calls
             self._lender_of = {call: lender for call, lender in self._lender_of.items() if call in calls}
-            self._suspect_calls &= calls
+            self._suspect_calls = {call: each for call, each in self._suspect_calls.items() if call in calls}
         has_stalled_lender = any(sibling.offer.is_stalled for sibling in self._usable())
         if len(self._dispatcher.waiting) or has_stalled_lender or self._reliefs:
             async with self._failover.lock:
-                self._return_to_drained_replica()
                 self._leave_stalled_siblings()
+                self._return_to_drained_replica()
 
     def _send_need(self) -> None:
         need = Need(self._groups.is_borrowing(), self._has_waiting_streams, self._batch_limit.requests)
@@ -365,8 +368,26 @@ class Borrower(Borrowing, RequestHooks):
             if (channel := sibling.channel) is None or not sibling.offer.is_stalled:
                 continue
             relief = self._reliefs[channel] = before.get(channel) or StallRelief(channel, self._dispatcher, now)
-            if not self._groups.is_borrowing():
-                self._take_back([each for each in relief.plan(now) if each.entry.had_token], sibling)
+            if self._groups.is_borrowing():
+                requests = self._dispatcher.requests_on(sibling.id, sibling.epoch)
+                going = [each for each in requests if relief.may_leave(each) and self._is_only_drained_away(each)]
+            else:
+                going = [*relief.plan(now)]
+            if going:
+                self._take_back(going, sibling)
+        for earlier in before:
+            if earlier not in self._reliefs and not earlier.lifecycle.is_over:
+                self._on_lender_recovered(earlier)
+
+    def _is_only_drained_away(self, request: InFlight) -> bool:
+        """Whether this is a stream for `_return_to_drained_replica`, whose replica is healthy and has its KV."""
+        origin = self._dispatcher.eligibility.origin_of(request)
+        return bool(request.delivered_tokens) and origin is not None and not origin.suspicions
+
+    def _on_lender_recovered(self, channel: Channel) -> None:
+        self._judge.on_recovery(channel.group, channel.epoch)
+        waiting = self._dispatcher.waiting
+        waiting.requeue([held.rid for held in waiting])  # they may no longer stay at home
 
     async def recall(self) -> None:
         """Take all requests back, as before a pause."""
