@@ -86,6 +86,7 @@ def _report(describe: Callable[[], list[str]], argv: Sequence[str]) -> int:
 def _launch_environment() -> Iterator[None]:
     with tempfile.TemporaryDirectory() as run_dir:
         main.set_environment(Paths(run_dir))
+        os.environ["CUDA_COREDUMP_FILE"] = f"{run_dir}/core"  # or SGLang would create a folder in --crash-dump-folder
         yield
 
 
@@ -151,18 +152,20 @@ class _NoWaiting(PreparationPlugin):
 def prepared(argv: list[str]) -> tuple[LaunchPlan, ResolvedLaunch]:
     """Raises LaunchRefusedError, or exits with 2 for an invalid flag."""
     node = join = None
+    frontend_argv = argv
     if is_installed("cluster"):
         from sglang_kevlar.cluster.multinode import launch
 
         node, argv = launch.split(argv)
         if node is not None:
-            launch.launches(node, argv)  # checks the flags
+            commands = dict(launch.launches(node, argv))  # also checks the flags
+            frontend_argv = commands.get("frontend", [])[1:]  # without its module
     kevlar, theirs = cli.split_args(argv, given_flags.in_file(argv))
     is_later_node = node is not None and node.rank > 0
     gets_model_from_others = kevlar.only_routes or (is_later_node and not given_flags.value(theirs, "--model-path"))
     flag_errors.exit_on_mistake(theirs, needs_model=not gets_model_from_others)
     if not is_later_node:
-        preflight.check_frontend(kevlar, theirs)
+        preflight.check_frontend(*cli.split_args(frontend_argv, given_flags.in_file(frontend_argv)))
         preflight.check_run_dir(kevlar)
     if kevlar.only_routes:
         _check_without_workers(kevlar, theirs)
@@ -171,7 +174,9 @@ def prepared(argv: list[str]) -> tuple[LaunchPlan, ResolvedLaunch]:
     left_open = cli.left_open(given_flags.with_file(argv))
     if node is not None:
         join = JoinArgs(frontends=[node.head], name="dry-run", host="dry-run", node=node)
-        kevlar, theirs, left_open = msgspec.structs.replace(kevlar, worker_groups=1), [*theirs, *node.flags()], []
+        kevlar = msgspec.structs.replace(kevlar, worker_groups=1)
+        theirs = [*theirs, *node.flags()]
+        left_open = [name for name in left_open if name == "hold_timeout"]
     return _prepare(kevlar, theirs, join, left_open)
 
 
@@ -184,12 +189,14 @@ def check_router(flags: Sequence[str]) -> None:
 def _check_without_workers(kevlar: KevlarArgs, theirs: list[str]) -> None:
     """A router's preparation would wait for its first worker."""
     listeners.require_port_for_registration(kevlar, listeners.known_listeners(kevlar, theirs))
+    engine_environment.prepare(theirs, only_routes=True)
+    server_args = prepare.check_without_model(kevlar, theirs)
     if is_installed("router"):
-        from sglang_kevlar.router.token_mode.startup.preparation import set_up_access
+        from sglang_kevlar.router.token_mode.startup.preparation import check_can_wait, set_up_access
 
         set_up_access(kevlar, theirs)
-    engine_environment.prepare(theirs, only_routes=True)
-    prepare.check_without_model(kevlar, theirs)
+        if kevlar.waits_for_servers:
+            check_can_wait(server_args.enable_http2)
 
 
 def _prepare(

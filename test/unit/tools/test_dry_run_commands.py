@@ -137,6 +137,23 @@ def test_a_dry_run_finds_what_a_launch_meets_when_it_opens_ports_and_files(model
     check({f"{command} {flags}": result for flags, result in cases.items()}, models)
 
 
+@pytest.mark.slow
+def test_a_dry_run_follows_what_a_launch_derives_from_its_flags(models: Path) -> None:
+    nodes = " serve {model} --device cpu --tp-size 2 --nnodes 2 --dist-init-addr"
+    cases = {
+        f"{nodes} 127.0.0.1:29999": (EXIT_CONFIG, "--listen 30000: --port is the same"),
+        f"{nodes} 127.0.0.1:20000": (0, "wait up to 600 s"),
+        " router --router-mode token --enable-http2": (EXIT_CONFIG, "needs a server that is there at the start"),
+    }
+    check(cases, models)
+
+
+@pytest.mark.slow
+def test_a_dry_run_creates_no_folder_for_crash_dumps(models: Path, tmp_path: Path) -> None:
+    check({f" serve {{model}} --device cpu --crash-dump-folder {tmp_path}/dumps": (0, "This command starts")}, models)
+    assert not (tmp_path / "dumps").exists()
+
+
 @pytest.mark.skipif(gpu_driver.lists_gpu(), reason="needs a host without GPUs")
 def test_a_dry_run_that_cannot_tell_says_so_and_succeeds(models: Path) -> None:
     cases = {

@@ -210,7 +210,7 @@ def prepare(
     return plan
 
 
-def check_without_model(kevlar: KevlarArgs, argv: list[str]) -> None:
+def check_without_model(kevlar: KevlarArgs, argv: list[str]) -> ServerArgs:
     """Those checks of `prepare` that need no model, for a router's dry run. Raises LaunchRefusedError."""
     checks.cluster_key(kevlar)
     upstream_check.load()
@@ -219,6 +219,7 @@ def check_without_model(kevlar: KevlarArgs, argv: list[str]) -> None:
     checks.tracing(server_args.enable_trace)
     _check_admin_port(kevlar, server_args)
     _set_up_prometheus_port(kevlar, server_args)
+    return server_args
 
 
 def resolve_again(kevlar: KevlarArgs, argv: list[str], node: NodeArgs | None) -> ServerArgs:

@@ -71,11 +71,16 @@ def set_up_access(kevlar: KevlarArgs, argv: Sequence[str]) -> str | None:
     return key
 
 
+def check_can_wait(has_http2: bool) -> None:
+    """For a router that is started without a worker. Raises LaunchRefusedError."""
+    if has_http2:
+        raise LaunchRefusedError("--enable-http2: needs a server that is there at the start (--worker-urls)")
+
+
 def _wait_for_registration(kevlar: KevlarArgs, request: LaunchRequest, parse: Parse) -> Mapping[str, probe.ServerInfo]:
     """Wait for the first worker of a router that was started without any."""
     from sglang_kevlar.router.token_mode.startup import waiting  # imports SGLang
 
     server_args = frontend_plan.as_router(request.argv, parse)
-    if server_args.enable_http2:
-        raise LaunchRefusedError("--enable-http2: needs a server that is there at the start (--worker-urls)")
+    check_can_wait(server_args.enable_http2)
     return waiting.first_server(kevlar, request.paths, request.sockets, server_args)
