@@ -56,6 +56,10 @@ def beside_streams(now: float, prompt: int, **fields: Any) -> WorkerLook:
     return WorkerLook(tokens(now), frozen(now), True, {"a": prompt} if now >= HANGS_AT else {}, **fields)
 
 
+def with_contexts(now: float, used_tokens: int, token_s: float) -> WorkerLook:
+    return WorkerLook(tokens(now), frozen(now, num_used_tokens=used_tokens), True, prefill_token_s=token_s)
+
+
 def decoding(now: float, **fields: Any) -> RankLoad:
     """A full rank with a queue of four."""
     return report(now, num_running_reqs=4, num_waiting_reqs=4, decode_moments=[30 * int(now), 0, int(now)], **fields)[0]
@@ -72,6 +76,9 @@ def decoding(now: float, **fields: Any) -> RankLoad:
             10,
             id="prefill-of-a-retracted-stream",
         ),
+        pytest.param(lambda now: with_contexts(now, 4000, 8 * TOKEN_S), 5.1, id="unseen-retraction-on-a-slow-gpu"),
+        pytest.param(lambda now: with_contexts(now, 900_000, TOKEN_S), 3, id="long-contexts-in-chunks"),
+        pytest.param(lambda now: with_contexts(now, 900_000, 100 * TOKEN_S), 10, id="long-contexts-on-a-cpu"),
         pytest.param(lambda now: WorkerLook(tokens(now), [], True), 3, id="no-load-report"),
         pytest.param(lambda now: WorkerLook(0, frozen(now)), 3, id="idle-loop"),
         pytest.param(lambda now: beside_streams(now, 2000, prefill_token_s=TOKEN_S), 3, id="prefill"),

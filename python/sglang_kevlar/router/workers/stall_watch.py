@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from sglang_kevlar.core.prefill_time import MIN_PREFILL_TOKENS, tail_cost
-from sglang_kevlar.core.stall import MIN_STALL_S, Stall, stall_limit_s
+from sglang_kevlar.core.stall import LONG_STALL_S, MIN_STALL_S, Stall, stall_limit_s
 from sglang_kevlar.core.step_times import StepCounters
 from sglang_kevlar.router.workers.queue_signs import FRESH_DECODE_STEPS
 from sglang_kevlar.router.workers.silence import RankLoad
@@ -37,6 +37,8 @@ UNSEEN_STEPS = 3
 LATE_PROMPT_S = 0.5
 #: A load report is polled so often, and an idle scheduler that sleeps writes one so often.
 REPORT_INTERVAL_S = 1.0
+#: The prefill of the running requests' contexts gets this multiple of its expected time. It delays every stall.
+RECOMPUTE_FACTOR = 1.5
 
 
 class WorkerLook(NamedTuple):
@@ -189,7 +191,13 @@ class StallWatch:
         # A scheduler that only decodes writes a report every 15 steps.
         only_reports = not (seen.has_streams or prompts) and any(load.requests for load in seen.loads)
         pass_s = 0.0 if only_reports or seen.has_media else self._pass_s(seen, prompts)
-        return max(stall_limit_s(pass_s), stall_limit_s(min(self._gaps_s) or STEP_S))
+        return max(stall_limit_s(pass_s), stall_limit_s(min(self._gaps_s) or STEP_S), self._recompute_limit_s(seen))
+
+    def _recompute_limit_s(self, seen: WorkerLook) -> float:
+        """A pause that retracts all requests may begin and end between two polls. Their prefill then comes unseen."""
+        used_tokens = max((load.num_used_tokens for load in seen.loads), default=0)
+        tokens = int(min(used_tokens, self._chunk_tokens))
+        return min(LONG_STALL_S, RECOMPUTE_FACTOR * tail_cost(tokens, tokens) * seen.prefill_token_s)
 
     def _pass_s(self, seen: WorkerLook, prompts: list[int]) -> float:
         """How long the worker's next sign of progress may take; 0 if that is unknown."""
