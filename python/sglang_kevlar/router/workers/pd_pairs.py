@@ -157,6 +157,10 @@ class PdPairs:
             logger.info("%s received no KV from %s: %s", decode.http.url, prefill.http.url, problem)
             await asyncio.sleep(PROBE_INTERVAL_S)
 
+    def _partners_with_adapter(self, decode: GroupLifecycle, body: Mapping[str, Any]) -> set[GroupLifecycle]:
+        adapter = adapter_of(body, (channel.server.served_name for channel in self._channels.values()))
+        return {each for each in decode.partners if each.serves and adapter in each.adapters}
+
     @asynccontextmanager
     async def prompt(
         self, decode: GroupLifecycle, prefill: PrefillRequest, waits: Callable[[], bool]
@@ -167,8 +171,7 @@ class PdPairs:
         prefill fails. Raises FaultError, PrefillRefusedError.
         """
         body, tokens, blocks = prefill.body, prefill.prompt_tokens, prefill.blocks
-        adapter = adapter_of(body, (channel.server.served_name for channel in self._channels.values()))
-        partners = {each for each in decode.partners if each.serves and adapter in each.adapters} or decode.partners
+        partners = self._partners_with_adapter(decode, body) or decode.partners
         largest = max((each.max_context_tokens for each in partners if each.serves), default=0)
         loads = self._router.with_weights(decode.weights).values()
         fitting = {each for each in partners if each.max_context_tokens >= min(tokens, largest)}
