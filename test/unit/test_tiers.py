@@ -139,6 +139,11 @@ def test_a_file_left_in_shared_memory_fails_unless_upstream_left_it(run, name, e
     assert name not in os.listdir("/dev/shm"), "the run's /dev/shm was not private"
 
 
+def test_environment_variables_are_restored_after_each_test(run):
+    done = run("test_variables.py", CHANGED="old", REMOVED="old")
+    assert done.returncode == 0 and counts(done) == {"passed": 2}, done.stdout
+
+
 def test_without_root_only_new_and_unused_files_of_upstream_are_removed():
     older = {*os.listdir("/dev/shm"), "torch_1_older"}
     paths = [Path("/dev/shm", name) for name in ("torch_1_older", "torch_1_mapped", "torch_1_left", "of-a-user")]

@@ -1,7 +1,12 @@
-"""A pytest plugin that gives each pytest process a private /dev/shm, and fails a test file that leaves files there."""
+"""A pytest plugin that keeps what one test leaves behind from the next.
+
+Each pytest process has a private /dev/shm, and a test file that leaves files there fails. The environment variables are
+restored after each test.
+"""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 
 import pytest
@@ -36,3 +41,15 @@ def no_leftovers_in_shared_memory(pytestconfig: pytest.Config) -> Iterator[None]
     if shared_memory.isolate() and not shared_servers.is_running(pytestconfig):
         earlier = pytestconfig.stash[_EARLIER]
         gone(lambda: sorted(f"/dev/shm/{name}" for name in shared_memory.leftovers() - earlier), CLEANUP_TIMEOUT_S)
+
+
+@pytest.fixture(autouse=True)
+def restored_environment() -> Iterator[None]:
+    """A launcher's code sets variables for its children. Called from a test, it would set them for the processes of all
+    later tests. What a fixture of a wider scope sets is kept, because that fixture is set up first."""
+    environment, before = os.environ, dict(os.environ)
+    yield
+    # Not `patch.dict`, which empties the environment for a moment while threads may start processes.
+    for name in environment.keys() - before.keys():
+        del environment[name]
+    environment.update(before.items() - environment.items())
