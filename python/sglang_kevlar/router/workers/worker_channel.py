@@ -107,6 +107,8 @@ class WorkerChannel(QueuedChannel):
         #: Migrated requests in prefill on this worker: token count, monotonic start time, and `MAX_PREFILL_S` timer.
         self._prefilling: dict[str, tuple[int, float, asyncio.TimerHandle]] = {}
         self._watches: set[Watch] = set()
+        #: those of `_watches` that get each token as it is generated
+        self._streams: set[Watch] = set()
         self._signs = QueueSigns(self.server.capacity // self.server.ranks)
         #: Requests that wait because the worker's queue is full.
         self.waiting_for_capacity: set[str] = set()
@@ -346,10 +348,13 @@ class WorkerChannel(QueuedChannel):
         is_streamed = is_streamed and self.server.info.get("stream_interval", 1) == 1
         watch = Watch(rid, outputs, is_streamed, rank if isinstance(rank, int) else None)
         self._watches.add(watch)
+        if is_streamed:
+            self._streams.add(watch)
         try:
             yield
         finally:
             self._watches.remove(watch)
+            self._streams.discard(watch)
 
     def watched(self) -> dict[Hashable, RequestPoll]:
         watches = (watch for watch in self._watches if watch.rid not in self.paused)
@@ -358,12 +363,14 @@ class WorkerChannel(QueuedChannel):
     @property
     def has_streams(self) -> bool:
         """Whether a try gets each token as it is generated, and has had one."""
-        return any(each.is_streamed and each.rid not in self.paused and each.outputs() for each in self._watches)
+        return any(each.rid not in self.paused and each.outputs() for each in self._streams)
 
     @property
     def streamed(self) -> int:
         """How many tries get each token as it is generated, with those that have had none yet."""
-        return sum(each.is_streamed and each.rid not in self.paused for each in self._watches)
+        if not self.paused:  # this is read five times a second, so the usual case visits no request
+            return len(self._streams)
+        return sum(each.rid not in self.paused for each in self._streams)
 
     def report_silent(self, silent: Mapping[Any, float]) -> None:
         """``silent``: `silence.Verdict.silent`."""
