@@ -53,7 +53,9 @@ async def is_paused(http: WorkerHttp) -> bool:
         try:
             await http.ask("/health_generate", seconds=PAUSE_PROBE_S)
         except TimeoutError:
-            return (await http.ask(*SERVER_INFO_PATHS, seconds=PAUSE_PROBE_S))[0] == 200
+            has_scheduler = (await http.ask(*SERVER_INFO_PATHS, seconds=PAUSE_PROBE_S))[0] == 200
+            # The pause may have ended during the health check.
+            return has_scheduler and (await http.ask("/ready", seconds=PAUSE_PROBE_S))[0] == 503
     return False
 
 
