@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import httpx
@@ -16,6 +17,7 @@ from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.ports import free_port
 from kevlar_testing.release_lines import IS_0_5
+from kevlar_testing.waiting import eventually
 
 pytestmark = pytest.mark.gate
 
@@ -112,4 +114,38 @@ def test_a_worker_shuts_down_gracefully_under_load(servers: list[SglangWorker], 
         psutil.wait_procs([servers[0].process], 120)
         ended = not servers[0].is_alive()
         servers[0].stop()
-        assert ended and {version for each in answers for version in each.result()} == {"7"}
+        assert ended, servers[0].log.read_text(errors="replace")[-5000:]
+        assert {version for each in answers for version in each.result()} == {"7"}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_the_probe_after_a_weight_update_does_not_hold_up_a_shutdown(models: Path, tmp_path: Path) -> None:
+    """The scheduler is slow, so a request for ``/server_info`` would still wait when SGLang stops reading replies."""
+    key = () if IS_0_5 else ("--admin-api-key", "k")
+    worker = SglangWorker(models / "llama-f32", free_port(), tmp_path / "worker", *key)
+
+    def wait_for_log(line: str) -> None:
+        eventually(lambda: line in worker.log.read_text(errors="replace"), 60)
+
+    try:
+        worker.wait_ready()
+        with Server(None, tmp_path / "router", behind=[worker.url]) as router:
+            (scheduler,) = (each for each in worker.process.children() if "scheduler" in each.name())
+            frontends = [psutil.Process(pid) for pid in router.descendants()]
+            for process in frontends:
+                process.suspend()
+            update = {"new_version": "7"}
+            httpx.post(f"{worker.url}/update_weight_version", json=update, headers=ADMIN).raise_for_status()
+            scheduler.suspend()
+            worker.process.send_signal(signal.SIGTERM)
+            wait_for_log("SIGTERM received")
+            for process in frontends:
+                process.resume()
+            wait_for_log("Remaining number of requests 0")
+            with suppress(psutil.NoSuchProcess):
+                scheduler.resume()
+            psutil.wait_procs([worker.process], 60)
+            assert not worker.is_alive(), worker.log.read_text(errors="replace")[-5000:]
+    finally:
+        worker.stop()

@@ -133,6 +133,9 @@ class StandIn:
         self.differs = False
         #: whether the server reports not ready, and whether it is shutting down; it still accepts requests
         self.unready = self.ends = False
+        #: The requests for ``/server_info`` during the shutdown. Any of them could keep SGLang from exiting: it stops
+        #: its scheduler first (``sigterm_watchdog`` in managers/tokenizer_manager.py), and then waits for its handlers.
+        self.late_probes = 0
         #: see `lose_replica`; the loop's time
         self._replica_lost_at: float | None = None
         #: whether the server rejects requests because its queue is full
@@ -177,7 +180,7 @@ class StandIn:
         app = web.Application(client_max_size=1 << 26, middlewares=[self._guard])
         app.add_routes(
             [
-                web.get("/server_info", self._say(lambda: self._info)),
+                web.get("/server_info", self._say(self._server_info)),
                 web.get("/model_info", self._say(self._model_info)),
                 web.get("/v1/models", self._say(self._models)),
                 web.get("/v1/loads", self._say(lambda: {"loads": [*map(self._load, range(self._ranks))]})),
@@ -227,6 +230,10 @@ class StandIn:
     def update_weights(self, model_path: str, version: str) -> None:
         """``/update_weights_from_disk`` (``_update_model_path_info`` in managers/tokenizer_manager.py)."""
         self.updates = {"model_path": model_path, "served_model_name": model_path, "weight_version": version}
+
+    def _server_info(self) -> dict[str, Any]:
+        self.late_probes += self.ends
+        return self._info
 
     def _model_info(self) -> dict[str, Any]:
         names = ("model_path", "served_model_name", "tokenizer_path", "weight_version", "architectures")

@@ -8,6 +8,7 @@ from collections.abc import Container
 from contextlib import suppress
 
 from sglang_kevlar.core.fleet import NO_REPLICA_FIELD
+from sglang_kevlar.router.workers import shutdown
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.model_info import ModelInfo
 from sglang_kevlar.router.workers.probe import PROBE_INTERVAL_S, PROBE_TIMEOUT_S, SERVER_INFO_PATHS
@@ -53,6 +54,7 @@ async def is_paused(http: WorkerHttp) -> bool:
         try:
             await http.ask("/health_generate", seconds=PAUSE_PROBE_S)
         except TimeoutError:
+            await shutdown.check_responds(http, PAUSE_PROBE_S)
             has_scheduler = (await http.ask(*SERVER_INFO_PATHS, seconds=PAUSE_PROBE_S))[0] == 200
             # The pause may have ended during the health check.
             return has_scheduler and (await http.ask("/ready", seconds=PAUSE_PROBE_S))[0] == 503
@@ -71,6 +73,8 @@ async def server_info_failure(http: WorkerHttp, timeout_s: float) -> int | None:
 
     Raises OSError.
     """
+    if await shutdown.may_be_shutting_down(http, timeout_s):
+        return None
     try:
         status, content = await http.ask(*SERVER_INFO_PATHS, seconds=timeout_s)
     except TimeoutError:

@@ -22,6 +22,7 @@ from sglang_kevlar.router.workers.probe import (
     PROBE_TIMEOUT_S,
     NotReadyError,
     ServerInfo,
+    ShuttingDownError,
     UnusableWorkerError,
     served_name,
     server_info,
@@ -139,6 +140,8 @@ class ModelWatch:
         self._model = model
         #: set from a poll that differs from `_model` until a probe has explained that
         self._is_probe_due = False
+        #: Whether that probe waits, because the worker is shutting down or warming up.
+        self._is_probe_deferred = False
         self._polled_change = asyncio.Event()
         #: Why the worker should get no new requests; empty if it should.
         self.suspicion = ""
@@ -149,7 +152,12 @@ class ModelWatch:
             self._polled.append(polled)
         has_changed = polled != self._model
         is_unexplained = has_changed and self._is_probe_due and not polled.may_be_update_of(self._model)
-        self.suspicion = f"another server answers at {self._http.url}" if is_unexplained else ""
+        if is_unexplained:
+            self.suspicion = f"another server answers at {self._http.url}"
+        elif self._is_probe_deferred:  # after a restart behind a proxy, its weights may be outdated
+            self.suspicion = f"{self._http.url} is shutting down or warming up"
+        else:
+            self.suspicion = ""
         self._is_probe_due = has_changed
         if has_changed:
             self._polled_change.set()
@@ -160,9 +168,15 @@ class ModelWatch:
                 async with asyncio.timeout(NEW_CONNECTION_INTERVAL_S):
                     await self._polled_change.wait()
             self._polled_change.clear()
-            with closing(self._http.fresh()) as fresh, suppress(OSError, NotReadyError, UnusableWorkerError):
-                if why := await self._probe(fresh) or await self._sample():
-                    return Loss("network", f"{self._http.url} now leads to another model: {why}", clock.monotonic())
+            try:
+                with closing(self._http.fresh()) as fresh:
+                    why = await self._probe(fresh) or await self._sample()
+            except (OSError, NotReadyError, UnusableWorkerError) as error:
+                why, self._is_probe_deferred = "", isinstance(error, ShuttingDownError)
+            else:
+                self._is_probe_deferred = False
+            if why:
+                return Loss("network", f"{self._http.url} now leads to another model: {why}", clock.monotonic())
 
     async def _probe(self, fresh: WorkerHttp) -> str:
         """Why the server behind a new connection is another model; empty if it is not."""
@@ -170,7 +184,7 @@ class ModelWatch:
         if model is None:
             return ""
         if model != self._model:
-            info = await server_info(fresh)
+            info = await server_info(fresh, checks_shutdown=model.may_be_update_of(self._model))
             if why := self._difference(info):
                 return why
             if not model.has_architecture_of(self._model):

@@ -20,7 +20,7 @@ from typing import Any, TypeAlias
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_limits import GroupLimits
-from sglang_kevlar.router.workers import own_trouble
+from sglang_kevlar.router.workers import own_trouble, shutdown
 from sglang_kevlar.router.workers.http import NotHttpError, WorkerHttp
 
 logger = logging.getLogger(__name__)
@@ -56,13 +56,23 @@ class NotAskedError(NotReadyError):
     """The router lacks what it needs to ask the worker, or a proxy's rate limit has refused it."""
 
 
+class ShuttingDownError(NotReadyError):
+    """The worker was not asked, because that could hold up its shutdown (`shutdown`)."""
+
+
 class UnusableWorkerError(Exception):
     """The address has no usable SGLang server, and waiting will not help. The message follows the worker's URL."""
 
 
-async def server_info(http: WorkerHttp, model_id: str | None = None) -> ServerInfo:
-    """Fetch a worker's ``/server_info``. ``model_id``: --model-id. Raises NotReadyError, UnusableWorkerError."""
+async def server_info(http: WorkerHttp, model_id: str | None = None, checks_shutdown: bool = False) -> ServerInfo:
+    """Fetch a worker's ``/server_info``. Raises NotReadyError, UnusableWorkerError.
+
+    ``model_id``: --model-id. ``checks_shutdown``: for a server that has answered before. A new one is asked during its
+    warmup too, which looks like a shutdown.
+    """
     try:
+        if checks_shutdown and await shutdown.may_be_shutting_down(http, PROBE_TIMEOUT_S):
+            raise ShuttingDownError("is shutting down or warming up")
         status, info = await http.ask(*SERVER_INFO_PATHS, seconds=PROBE_TIMEOUT_S)
     except OSError as error:
         raise await connection_error(http, error) from None

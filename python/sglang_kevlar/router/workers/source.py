@@ -34,6 +34,7 @@ from sglang_kevlar.router.workers.pd_pairs import PdPairs
 from sglang_kevlar.router.workers.probe import (
     PROBE_INTERVAL_S,
     PROBE_TIMEOUT_S,
+    NotAskedError,
     NotReadyError,
     ServerInfo,
     UnusableWorkerError,
@@ -202,14 +203,17 @@ class ExternalWorkers(GroupSource):
 
     async def _probe(self, g: ExternalWorker, http: WorkerHttp) -> _Probed | None:
         """Probe a worker. Returns None if it cannot serve yet, or is incompatible with the other workers."""
+        checks_shutdown, g.needs_shutdown_check = g.needs_shutdown_check, True
         try:
-            info = await server_info(http, self._args.model_id)
+            info = await server_info(http, self._args.model_id, checks_shutdown)
             _, schema = await http.ask("/openapi.json", seconds=PROBE_TIMEOUT_S)
             facts = facts_of(info, schema)
             if g.needs_model_check:
                 await check_one_model(http, facts)
             probed = _Probed(facts, await model_info(http, info), set())
         except NotReadyError as why:
+            if isinstance(why, NotAskedError):  # the check may have used up a proxy's rate limit
+                g.needs_shutdown_check = False
             if not g.unfit:
                 logger.warning("Not routing to %s: the worker %s", g.url, why)
             g.unfit = f"the worker {why}"

@@ -73,6 +73,8 @@ class ExternalWorker(KnownGroup):
         self.needs_token_check = False
         #: Whether its URL must show one model on many connections before it serves again. Set after it led to another.
         self.needs_model_check = False
+        #: Whether a probe must first ask if it is shutting down. Set from one probe until it is unreachable.
+        self.needs_shutdown_check = False
         self.weights = WeightsHistory()
         #: How its weights differ from the others' since its restart; None if they do not.
         self.difference: Difference | None = None
@@ -174,6 +176,7 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         """Record that the worker is unreachable."""
         g.unreachable_since = now if g.unreachable_since is None else g.unreachable_since
         g.unfit = g.lifecycle.cause or why
+        g.needs_shutdown_check = False
         if now - g.unreachable_since >= FAILOVER_RESERVE_S:
             g.role = "standby"
 
