@@ -242,6 +242,15 @@ class GroupLifecycle:
         self.ranks.update(ranks)
         self.queued_requests, self.reported_at = sum(rank.queued for rank in self.ranks.values()), now
 
+    @property
+    def reported_requests(self) -> int:
+        """Of all frontends, running or queued."""
+        return sum(rank.running + rank.queued for rank in self.ranks.values())
+
+    def cap_foreign_requests(self) -> None:
+        """They are counted only at each poll. Until the next one, a burst would avoid a group that has become idle."""
+        self.foreign_requests = min(self.foreign_requests, self.reported_requests)
+
     def end(self, cause: str) -> None:
         """The processes have exited, or will be killed. This state is final."""
         if not self.is_over:

@@ -174,8 +174,7 @@ class Rebalancer:
             may_be_shared = channel.remote or bool(self._dispatcher.journal.mark)
             if channel.reports_progress and may_be_shared:
                 load.recent_requests.append(load.requests)
-                total = sum(rank.running + rank.queued for rank in load.lifecycle.ranks.values())
-                load.lifecycle.foreign_requests = max(0, total - max(load.recent_requests))
+                load.lifecycle.foreign_requests = max(0, load.lifecycle.reported_requests - max(load.recent_requests))
 
     def _any_waits(self) -> bool:
         if self._reservations.orders_priorities:

@@ -89,6 +89,7 @@ class OutputProcessor:
 
     def _on_queue_report(self, channel: Channel, report: QueueReportOutput) -> None:
         channel.lifecycle.report_queues({report.dp_rank: report.rank}, now := clock.monotonic())
+        channel.lifecycle.cap_foreign_requests()
         for wire_rid in report.removed:
             channel.reported_queue.remove(wire_rid)
         for wire_rid in report.added:

@@ -449,6 +449,22 @@ def test_a_request_moves_from_a_group_that_another_frontend_has_filled():
     play(script)
 
 
+def test_a_burst_uses_a_group_that_another_frontend_has_just_left():
+    async def script(w: World) -> None:
+        await w.ready(0, 1, places=8)
+        channel = w.actor.groups.channels[1]
+        channel.remote = True
+        channel.put(QueueReportOutput(dp_rank=0, rank=RankReport(8, 0, None), added=[], removed=[]))
+        await asyncio.sleep(1.1 * POLL_INTERVAL_S)
+        assert channel.lifecycle.foreign_requests == 8
+        await report(w, 1)
+        for rid in "abcd":
+            w.submit(rid)
+        assert len(on_group(w, 0)) == len(on_group(w, 1)) == 2
+
+    play(script)
+
+
 def test_a_stream_behind_endless_responses_tries_another_full_group_with_backoff():
     async def script(w: World) -> None:
         await w.ready(0, 1, 2, places=1)
