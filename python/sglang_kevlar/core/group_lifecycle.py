@@ -248,7 +248,7 @@ class GroupLifecycle:
         return sum(rank.running + rank.queued for rank in self.ranks.values())
 
     def cap_foreign_requests(self) -> None:
-        """They are counted only at each poll. Until the next one, a burst would avoid a group that has become idle."""
+        """`core.rebalance` counts foreign requests only at its polls. In between, a burst would avoid an idle group."""
         self.foreign_requests = min(self.foreign_requests, self.reported_requests)
 
     def end(self, cause: str) -> None:

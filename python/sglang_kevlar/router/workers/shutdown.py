@@ -2,7 +2,7 @@
 
 SGLang stops its scheduler before its HTTP server, which then waits for all of its handlers. That of ``/server_info``
 waits for the scheduler, also after its client has left. So a worker that gets this request in the last seconds of its
-shutdown never exits, and every probe that may meet a shutdown asks here first.
+shutdown never exits. The probes that repeat, or that follow a weight update, check for a shutdown first.
 """
 
 from __future__ import annotations
