@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.config import address_flags, cli, command_help
+from sglang_kevlar.config import address_flags, cli, command_help, deleted_settings
 from sglang_kevlar.config.addresses import MAX_FRONTENDS
 from sglang_kevlar.config.flag_table import FLAGS
 from sglang_kevlar.config.plan import KevlarArgs, NodeArgs
@@ -68,7 +68,6 @@ class JoinFlags(msgspec.Struct, frozen=True, kw_only=True):
         """The settings of this launch, given the frontend's. Raises msgspec.ValidationError."""
         inherited = {name: frontend_settings[name] for name in _INHERITED if name in frontend_settings}
         own = {"worker_groups": 1, "standby_groups": int(self.standby), "prefill_groups": int(self.prefill)}
-        inherited.setdefault("device_failover", "off")  # a frontend of an older version
         return msgspec.convert({**inherited, **self.given, **own}, KevlarArgs)
 
 
@@ -79,6 +78,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[JoinFl
     """
     options = cli.options(_ACCEPTED) | {"--join": True, "--name": True, "--standby": False}
     options |= {"--prefill": False, "--spare": False, "--cloud-notices": True, **dict.fromkeys(_NODE_OPTIONS, True)}
+    options |= deleted_settings.OPTIONS
     ours, theirs = cli.separate(argv, options)
     parser = cli.FlagParser(PROG, "--join HOST:PORT [flags]")
     group = parser.add_argument_group(
@@ -137,7 +137,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[JoinFl
     if command_help.is_requested(theirs):
         HELP.print(theirs, lambda: print(f"{parser.format_help()}\nFor SGLang's flags: {cli.PROG} --help-all"))
         raise SystemExit(0)
-    values = vars(parser.parse_args([*cli.separate(in_file, options)[0], *ours]))
+    values = cli.parse_settings(parser, [*cli.separate(in_file, options)[0], *ours])
     frontends = [at.strip() for at in values.pop("join").split(",")]
     name, standby, prefill = values.pop("name"), values.pop("standby"), values.pop("prefill")
     notices = values.pop("cloud_notices")

@@ -108,7 +108,7 @@ def for_groups(argv: Sequence[str]) -> list[str]:
     """This launch's SGLang flags with their values, including those in its --config file, except host-local ones."""
     remaining: list[str] = []
     skipping = False
-    _, theirs = cli.separate(given_flags.with_file(argv), cli.options(KevlarArgs.__struct_fields__))
+    _, theirs = cli.separate(given_flags.with_file(argv), cli.own_options())
     for token in theirs:
         if token.startswith("--"):
             skipping = token.partition("=")[0] in _NOT_FOR_GROUPS

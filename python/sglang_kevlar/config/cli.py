@@ -15,7 +15,7 @@ from typing import Any, Literal, NoReturn, get_args, get_origin
 
 import msgspec
 
-from sglang_kevlar.config import address_flags, command_help, drop_in
+from sglang_kevlar.config import address_flags, command_help, deleted_settings, drop_in
 from sglang_kevlar.config.flag_table import FLAGS, KEY_ENVIRONMENT, fleet_from_environment, siblings_from_environment
 from sglang_kevlar.config.plan import KevlarArgs
 
@@ -163,6 +163,11 @@ def options(names: Collection[str]) -> dict[str, int]:
     return {option(f.name): 0 if f.default is False else _SEVERAL if f.default == () else 1 for f in fields}
 
 
+def own_options() -> dict[str, int]:
+    """The `options` that SGLang must not get: all of ours, including deleted ones."""
+    return options(KevlarArgs.__struct_fields__) | deleted_settings.OPTIONS
+
+
 def separate(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list[str], list[str]]:
     """Split ``argv`` into ``options`` and everything else. Abbreviated options do not match.
 
@@ -217,6 +222,16 @@ class FlagParser(argparse.ArgumentParser):
         refuse(message)
 
 
+def parse_settings(parser: FlagParser, ours: Sequence[str]) -> dict[str, Any]:
+    """The value of each of the parser's flags. Deleted settings among ``ours`` are dropped with a warning."""
+    deleted, current = separate(ours, deleted_settings.OPTIONS)
+    deleted_settings.warn_of_flags(deleted)
+    values = vars(parser.parse_args(current))
+    if "disable_features" in values:
+        values["disable_features"] = deleted_settings.without_deleted_features(values["disable_features"])
+    return values
+
+
 def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[KevlarArgs, list[str]]:
     """Parse and validate our flags. Returns them, and the remaining arguments (SGLang's) in their original order.
 
@@ -226,7 +241,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[Kevlar
     the help, and exit with 0. ``--stock`` replaces this process with SGLang's own server. An invalid value exits with 2
     and a message that names the flag, as argparse does.
     """
-    known = options(KevlarArgs.__struct_fields__) | {"--stock": False}
+    known = own_options() | {"--stock": False}
     ours, theirs = separate(argv, known)
     if command_help.is_requested(theirs):
         HELP.print(theirs, _print_all_flags)
@@ -234,7 +249,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[Kevlar
     parser = FlagParser(PROG)
     add_flags(parser)
     ours = [*separate(in_file, known)[0], *ours]
-    values = vars(parser.parse_args(ours))
+    values = parse_settings(parser, ours)
     if values.pop("stock"):
         _warn_of_dropped_flags(ours)
         exec_stock_server(theirs)

@@ -15,10 +15,9 @@ from contextlib import contextmanager
 from importlib.metadata import entry_points
 from typing import Any, NoReturn
 
-from sglang_kevlar.config import cli, support_matrix
+from sglang_kevlar.config import cli, deleted_settings, support_matrix
 from sglang_kevlar.config.flag_values import at_least, port
 from sglang_kevlar.config.given_flags import declared_values, options, ours, read_file, with_file, with_negations
-from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_table import DROPPED, Dropped
 from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
@@ -33,7 +32,7 @@ def exit_on_mistake(argv: Sequence[str], needs_model: bool = True) -> None:
     """Exit with status 2 and a message if ``argv``, the flags for SGLang, is certainly invalid."""
     if misplaced := sorted(ours().intersection(word.partition("=")[0] for word in argv)):
         cli.refuse(f"{misplaced[0]}: this flag is for the server, not for a worker group")
-    _, argv = cli.separate(with_file(argv), cli.options(KevlarArgs.__struct_fields__))
+    _, argv = cli.separate(with_file(argv), cli.own_options())
     if problem := _problem(argv, needs_model):
         cli.refuse(problem)
     parser = cli.FlagParser(cli.PROG)
@@ -94,7 +93,7 @@ def _is_path(model: str) -> bool:
 def _suggestion(name: str) -> str:
     """A suffix for an error message that suggests the flags most similar to ``name``."""
     wanted = "--" + name.lstrip("-").replace("_", "-").lower()
-    known = sorted({*ours(), *options()}, key=len)
+    known = sorted({*ours(), *options()} - deleted_settings.OPTIONS.keys(), key=len)
     similar = [option for option in known if option.startswith(wanted)][:1]
     similar = similar or difflib.get_close_matches(wanted, known, n=3, cutoff=0.7)
     return f"; did you mean {' or '.join(similar)}?" if similar else "; --help-all lists all flags"
@@ -135,7 +134,7 @@ def accepting_extra_flags(dropped: Sequence[Dropped] = DROPPED) -> Iterator[list
 
     def add_all(parser: argparse.ArgumentParser) -> None:
         add_cli_args(parser)
-        for name, values in cli.options(KevlarArgs.__struct_fields__).items():
+        for name, values in cli.own_options().items():
             arity: Any = {"nargs": "+"} if values else {"action": "store_true"}
             parser.add_argument(name, default=argparse.SUPPRESS, help=argparse.SUPPRESS, **arity)
         for row in dropped:

@@ -71,8 +71,7 @@ def siblings_from_environment() -> str | None:
 class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     """The validated flags of SGLang-Kevlar. Times are in seconds.
 
-    This struct is stored in the launch plan and sent by field name to remote worker groups, which may run another
-    version. Do not rename its fields.
+    Users have stored these names. A deleted field gets a row in `config.deleted_settings`.
     """
 
     worker_groups: Annotated[
@@ -863,13 +862,6 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "Also write the log to this directory, which is created if needed.", flag_values.not_empty, relay_mode=True
         ),
     ] = None
-    allow_version_skew: Annotated[
-        bool,
-        Flag(
-            "Has no effect: worker groups that run another version of SGLang-Kevlar can always join if they use the "
-            "same protocol version."
-        ),
-    ] = False
     lease: Annotated[
         float,
         Flag(

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from sglang_kevlar.config import cli, support_matrix
-from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_table import DROPPED
 from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
@@ -54,7 +53,7 @@ def in_file(argv: Sequence[str]) -> list[str]:
         return []
     content = read_file("".join(argv[argv.index("--config") + 1 :][:1]))
     with_value = {name for names, _ in declared_values() for name in names}
-    own = cli.options(KevlarArgs.__struct_fields__)
+    own = cli.own_options()
     flags: list[str] = []
     for key, entry in content.items():
         flag = f"--{key}"
@@ -121,7 +120,7 @@ def with_canonical_names(argv: Sequence[str]) -> list[str]:
 
 @cache
 def ours() -> frozenset[str]:
-    return frozenset({"--stock", *map(cli.option, KevlarArgs.__struct_fields__)})
+    return frozenset({"--stock", *cli.own_options()})
 
 
 @cache

@@ -39,7 +39,7 @@ class DevicesPreparation(PreparationPlugin):
         _check_spares(kevlar, indices, group_count.HostCapacity(launch.view.device).devices)
         # The file of --config may change or vanish, and SGLang has drawn a seed unless a flag gave one.
         argv = given_flags.with_canonical_names(given_flags.with_file(launch.argv))
-        _, argv = cli.separate(argv, cli.options(KevlarArgs.__struct_fields__) | _NOT_KEPT)
+        _, argv = cli.separate(argv, cli.own_options() | _NOT_KEPT)
         devices = DeviceArgs(
             kind=launch.view.device,
             indices=indices,

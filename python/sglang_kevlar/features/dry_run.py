@@ -38,7 +38,7 @@ def of_server(flags: Sequence[str]) -> int:
     """The dry run of ``launch_server``. Returns the exit status, or exits with 2 for an invalid flag."""
     argv = removed_flags.translated(given_flags.with_canonical_names(flags))
     if "--stock" in given_flags.given(argv):  # `cli.split_args` would start that server
-        flag_errors.exit_on_mistake(cli.separate(argv, cli.options(KevlarArgs.__struct_fields__) | {"--stock": 0})[1])
+        flag_errors.exit_on_mistake(cli.separate(argv, cli.own_options() | {"--stock": 0})[1])
         _say(["This command starts SGLang's own server, without failover. A dry run cannot tell if it would start"])
         return 0
     return _report(partial(outlook, argv), argv)

@@ -80,7 +80,7 @@ def parse(argv: Sequence[str]) -> Settings:
     kevlar, others = cli.split_args(argv, in_file)
     if "hold_timeout" in cli.left_open([*in_file, *argv]) and len(kevlar.worker_urls) == 1:
         kevlar = msgspec.structs.replace(kevlar, hold_timeout=SINGLE_GROUP_HOLD_TIMEOUT_S)
-    _, others_in_file = cli.separate(in_file, cli.options(KevlarArgs.__struct_fields__))
+    _, others_in_file = cli.separate(in_file, cli.own_options())
     parsed, unknown = _parser().parse_known_args([*others_in_file, *others])
     if unknown:
         cli.refuse(_unknown(unknown[0]))
@@ -90,7 +90,8 @@ def parse(argv: Sequence[str]) -> Settings:
     http = HttpArgs(**{each.name: given[each.name] for each in fields(HttpArgs) if each.name in given})
     if problem := _problem(kevlar, http):
         cli.refuse(problem)
-    ignored = (given_flags.given(argv) & given_flags.ours()) - EFFECTIVE_FLAGS | (given.keys() & _WITHOUT_EFFECT)
+    own_given = given_flags.given(argv).intersection(cli.options(KevlarArgs.__struct_fields__))
+    ignored = (own_given - EFFECTIVE_FLAGS) | (given.keys() & _WITHOUT_EFFECT)
     return Settings(kevlar, http, sorted(ignored), _keep_alive_timeout_s())
 
 
