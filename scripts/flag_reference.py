@@ -17,7 +17,7 @@ from unittest import mock
 from sglang_kevlar import shadow_sizing
 from sglang_kevlar.chaos import __main__ as chaos
 from sglang_kevlar.cluster import join_config, serving
-from sglang_kevlar.config import cli, support_matrix
+from sglang_kevlar.config import cli, feature_names, support_matrix
 from sglang_kevlar.ctl import __main__ as ctl
 from sglang_kevlar.install_engine import __main__ as install_engine
 from sglang_kevlar.router.flags import FLAGS
@@ -31,6 +31,7 @@ _INTRODUCTION = """# Flags
 `--help` of a server, router or worker group shows the common flags, and `--help-all` the rest.
 [Run a server](../guides/run-a-server.md) shows how to use the flags.
 The YAML file of `--config` can contain the flags of both SGLang and SGLang-Kevlar.
+A setting that SGLang-Kevlar no longer has is ignored with a warning.
 
 [Concepts](../getting-started/concepts.md#names-in-flags-and-metrics) explains the names in flags, such as
 *worker group*, *epoch* and *shadow*.
@@ -230,11 +231,17 @@ def _router_rows() -> list[tuple[str, str, str]]:
     ]
 
 
+def _feature_rows() -> list[tuple[str, str]]:
+    alike = groupby(feature_names.REASONS, feature_names.REASONS.__getitem__)
+    return [(", ".join(f"`{name}`" for name in names), reason) for reason, names in alike]
+
+
 def page() -> str:
     server = arguments(parser_of(cli.split_args))
     lines = [_INTRODUCTION]
     for name, command in COMMANDS.items():
         lines += _section(name, command, server if name == "launch_worker_group" else [])
+    lines += ["## --disable-features", "", *_table("| feature | why you may switch it off |", _feature_rows())]
     lines += [_ROUTER, *_table("| sglang-router flag | support | default, if different |", _router_rows())]
     return "\n".join([*lines, _SGLANG, support_matrix.markdown()]).rstrip() + "\n"
 

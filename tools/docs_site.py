@@ -2,7 +2,7 @@
 
 Pages use relative links, which a Git host follows to any file. MkDocs knows only `docs/`, so this hook adds each
 other file that a page links to under `source/`: Markdown and images unchanged, a folder as a listing, and other text
-as code. It also redirects the addresses of pages that have moved.
+as code.
 """
 
 from __future__ import annotations
@@ -14,21 +14,12 @@ from pathlib import Path
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files, InclusionLevel
 from mkdocs.structure.pages import Page
-from mkdocs.utils import get_relative_url
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
 IMAGES = (".png", ".svg")
 #: The path of a relative link, without its anchor.
 LINK = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+")
-#: The former path of a page in `docs/` -> where its content stands now, as a link from `docs/`.
-MOVED = {
-    "design/audits.md": "../python/sglang_kevlar/integrity/README.md",
-    "guides/coding-agents.md": "guides/clients.md#coding-agents",
-    "guides/router-stored-kv.md": "guides/router.md#reuse-stored-kv",
-    "guides/verify-workers.md": "guides/verify.md#verify-running-workers",
-    "reference/router-failover.md": "reference/router.md",
-}
 #: The site path of each page that is Markdown in the repository, or a listing -> the folder that its links start from.
 _link_bases: dict[str, Path] = {}
 
@@ -53,16 +44,6 @@ def as_markdown(path: Path) -> str:
     return f"{title}`````{path.suffix.lstrip('.')}\n{path.read_text()}\n`````\n"
 
 
-def add_redirects(files: Files, config: MkDocsConfig) -> None:
-    for old, new in MOVED.items():
-        path, mark, anchor = new.partition("#")
-        if target := files.get_file_from_path(site_path((DOCS / path).resolve())):
-            former = File.generated(config, old, content="")
-            url = get_relative_url(target.url, former.url) + mark + anchor
-            html = f'<!DOCTYPE html><meta http-equiv="refresh" content="0; url={url}"><a href="{url}">Moved</a>\n'
-            files.append(File.generated(config, former.dest_uri, content=html))
-
-
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     _link_bases.clear()
     unread = [(page, (DOCS / page.src_uri).parent) for page in files.documentation_pages()]
@@ -79,7 +60,6 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             files.append(added)
             if target.is_dir() or target.suffix == ".md":
                 unread.append((added, target if target.is_dir() else target.parent))
-    add_redirects(files, config)
     return files
 
 

@@ -2,41 +2,7 @@
 
 import sys
 
-from sglang_kevlar.config.support_matrix import (
-    BEGIN,
-    END,
-    OF_NODES,
-    fields_of,
-    help_text,
-    in_document,
-    in_use,
-    known_fields,
-    main,
-    markdown,
-    model_refusals,
-    option,
-    refusals,
-    unknown,
-    use,
-)
-
-__all__ = [
-    "BEGIN",
-    "END",
-    "OF_NODES",
-    "fields_of",
-    "help_text",
-    "in_document",
-    "in_use",
-    "known_fields",
-    "main",
-    "markdown",
-    "model_refusals",
-    "option",
-    "refusals",
-    "unknown",
-    "use",
-]
+from sglang_kevlar.config.support_matrix import main
 
 if __name__ == "__main__":
     raise SystemExit(main(sys.argv[1:]))

@@ -132,7 +132,7 @@ def test_a_drain_migrates_live_requests_and_can_be_undone(server: Server, baseli
     drained = ctl(server, "drain", str(group), "--grace", "0")
     assert drained.returncode == 0, drained.stderr
     emptied = server.group(group)
-    assert emptied["running"] == emptied["grace_left_s"] == emptied["moves_in_s"] == 0  # moves_in_s: older name
+    assert emptied["running"] == emptied["grace_left_s"] == 0
     answers = streams.answers()
     assert [baseline.difference(answer) for answer in answers] == [None] * 6
     assert any(answer.redirects for answer in answers)

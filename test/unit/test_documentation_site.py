@@ -1,17 +1,14 @@
-"""The documentation builds as a site with search and redirects, and a broken link fails the build."""
+"""The documentation builds as a site with search, and a broken link fails the build."""
 
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-
-import docs_site
 
 pytestmark = pytest.mark.gate
 
@@ -35,15 +32,6 @@ def test_the_site_builds_and_its_search_covers_pages_outside_docs(site: Path) ->
     indexed = {entry["location"] for entry in json.loads((site / "search/search_index.json").read_text())["docs"]}
     assert {"guides/router/", "source/python/sglang_kevlar/"} <= indexed
     assert "services" in (site / "source/docker/compose.yaml/index.html").read_text()
-
-
-def test_the_old_address_of_each_moved_page_redirects_to_an_existing_heading(site: Path) -> None:
-    for old in docs_site.MOVED:
-        folder = site / old.removesuffix(".md")
-        (url,) = re.findall(r'http-equiv="refresh" content="0; url=([^"]+)"', (folder / "index.html").read_text())
-        path, _, anchor = url.partition("#")
-        target = (folder / path / "index.html").read_text()
-        assert (f'id="{anchor}"' if anchor else "<h1") in target, url
 
 
 @pytest.mark.parametrize(

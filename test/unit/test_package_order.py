@@ -20,7 +20,7 @@ from kevlar_testing.packages import FEATURES
 
 ROOT = Path(sglang_kevlar.__file__).parent
 BASE = ["version", "core", "upstream", "config", "observability", "runtime", "worker", "server"]
-#: Each package imports only those before it. Commands, tools and public aliases come last, in any order.
+#: Each package imports only those before it. Commands and tools come last, in any order.
 ORDER = [*BASE, *FEATURES]
 
 

@@ -6,34 +6,7 @@ import os
 import stat
 import sys
 
-from sglang_kevlar.config.keys import (
-    ENVIRONMENT,
-    ClusterKey,
-    ClusterKeyError,
-    admit_only,
-    generate,
-    is_loopback,
-    limit_frames,
-    load,
-    secure_client,
-    secure_server,
-)
-
-#: Alias of `ClusterKeyError`, part of the public API.
-KeyProblem = ClusterKeyError
-
-__all__ = [
-    "ENVIRONMENT",
-    "ClusterKey",
-    "KeyProblem",
-    "admit_only",
-    "generate",
-    "is_loopback",
-    "limit_frames",
-    "load",
-    "secure_client",
-    "secure_server",
-]
+from sglang_kevlar.config.keys import generate
 
 if __name__ == "__main__":
     if sys.argv[1:]:

@@ -9,10 +9,28 @@ import sys
 from collections.abc import Iterable
 from functools import cache
 
+_ALWAYS_ON = "the feature is on wherever the installed SGLang supports it"
 #: Each setting as --help showed it, and what its user should know: ``--flag``, ``--flag VALUE`` for a flag that took
 #: a value, or ``--disable-features name``.
 DELETED = {
     "--allow-version-skew": "it had no effect",
+    "--disable-features hub-pins": "a restart keeps the commit; to load a newer one, update the weights or relaunch",
+    "--disable-features file-pins": "a restart keeps the tokenizer and templates; to apply an edit, relaunch",
+    "--disable-features update-preload": "a restart loads the launch's weights only if the last update needs them",
+    "--disable-features siblings": "for a server without siblings, remove --siblings and SGLANG_KEVLAR_SIBLINGS",
+    "--disable-features crash-dumps": "for a server without dumps, remove --crash-dump-folder",
+    "--disable-features cookbook": "the cookbook is used only for a model without any flag",
+    "--disable-features adapter-copies": _ALWAYS_ON,
+    "--disable-features endpoint-threads": _ALWAYS_ON,
+    "--disable-features large-batches": _ALWAYS_ON,
+    "--disable-features path-labels": _ALWAYS_ON,
+    "--disable-features pipeline-check": _ALWAYS_ON,
+    "--disable-features pool-choice": _ALWAYS_ON,
+    "--disable-features probe-metrics": _ALWAYS_ON,
+    "--disable-features schema-cache": _ALWAYS_ON,
+    "--disable-features settings-reload": _ALWAYS_ON,
+    "--disable-features stream-fast-path": _ALWAYS_ON,
+    "--disable-features tool-call-text": _ALWAYS_ON,
 }
 _FEATURE = "--disable-features "
 #: The rows for whole flags, by flag.

@@ -13,9 +13,8 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from sglang_kevlar.config import address_flags, flag_values
+from sglang_kevlar.config import address_flags, feature_names, flag_values
 from sglang_kevlar.core.settings import Policy
-from sglang_kevlar.upstream import contract
 
 #: Environment variable that holds the cluster key. Defined here because `config.keys` imports ZMQ.
 KEY_ENVIRONMENT = "SGLANG_KEVLAR_CLUSTER_KEY"
@@ -273,8 +272,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     disable_features: Annotated[
         tuple[str, ...],
         Flag(
-            f"Optional features to turn off: {', '.join(contract.OPTIONAL)}.",
-            flag_values.optional_features,
+            f"Optional features to turn off: {', '.join(feature_names.REASONS)}.",
+            feature_names.problem,
             metavar="NAME",
             parse_item=lambda name: name.strip(" ,").lower().replace("_", "-"),
             remote="inherited",

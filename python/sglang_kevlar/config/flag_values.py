@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from sglang_kevlar.config import address_flags
-from sglang_kevlar.upstream import contract
 
 
 def at_least(minimum: int) -> Callable[[Any], str | None]:
@@ -64,11 +63,6 @@ def directory(value: str) -> str | None:
 
 def readable(value: str) -> str | None:
     return None if os.access(value, os.R_OK) else f"cannot read {value!r}"
-
-
-def optional_features(names: Sequence[str]) -> str | None:
-    unknown = [name for name in names if name not in contract.OPTIONAL]
-    return f"has no feature {unknown[0]!r}; choose from {' '.join(contract.OPTIONAL)}" if unknown else None
 
 
 def all_readable(values: Sequence[str]) -> str | None:

@@ -105,7 +105,7 @@ class Maintenance:
         Raises CommandError. After a timeout, the update continues on the server.
         """
         fields = {"model_path": model_path, "weight_version": version, "load_format": load_format}
-        self.server.roll_weights(**fields, deadline=self.grace)  # older servers accept only this field name
+        self.server.roll_weights(**fields, grace=self.grace)
         reported, waited_since = "", self.clock()
         # Time out only on a lack of progress: the total duration grows with the number of groups.
         while self.clock() - waited_since < self.grace + self.timeout:
@@ -136,7 +136,7 @@ class Maintenance:
         raise CommandError(f"no progress for {self.grace + self.timeout:g} s: {reported}")
 
     def _drain_and_wait(self, number: int) -> None:
-        self.server.maintain(number, "drain", deadline=self.grace)  # see `roll_weights`
+        self.server.maintain(number, "drain", grace=self.grace)
         reported, running = -1, 0
         for status in self._poll_status(self.grace + MIGRATION_TIMEOUT_S + self.timeout):
             if status is None:

@@ -90,11 +90,8 @@ def status_response(is_ok: bool) -> Response:
 
 
 def grace_of(given: Mapping[str, Any], default: float = DRAIN_GRACE_S) -> float:
-    """The grace period in seconds, in which requests may finish on their group. ``deadline`` is a legacy name.
-
-    Raises HTTPException.
-    """
-    value = given.get("grace", given.get("deadline"))
+    """The grace period in seconds, in which requests may finish on their group. Raises HTTPException."""
+    value = given.get("grace")
     try:
         seconds = default if value is None else float(value)
     except (TypeError, ValueError):

@@ -37,7 +37,7 @@ class SiblingsPreparation(PreparationPlugin):
         from sglang_kevlar.cluster import configuration  # imports SGLang
 
         if not contract.holds("siblings"):
-            obstacle = "the feature is disabled, or this SGLang release lacks what it needs"
+            obstacle = "this SGLang release lacks what siblings need"
             return msgspec.structs.replace(plan, kevlar=_without_siblings(plan.kevlar, obstacle))
         try:
             own = configuration.of(launch.server_args)

@@ -66,7 +66,7 @@ def _weight_update(body: bytes) -> tuple[UpdateWeightFromDiskReqInput, float]:
         raise HTTPException(400, "the body must be a JSON object")
     grace = grace_of(fields, WEIGHTS_GRACE_S)
     known = ("model_path", "load_format", "weight_version")
-    if unknown := sorted(fields.keys() - {*known, "grace", "deadline"}):
+    if unknown := sorted(fields.keys() - {*known, "grace"}):
         raise HTTPException(400, f"{unknown[0][:64]!r} is not known; there are {', '.join(known)} and grace")
     if not fields.get("model_path"):
         raise HTTPException(400, "model_path is missing: give the path of the new weights")

@@ -281,16 +281,15 @@ def test_a_drain_takes_a_grace_period_and_can_be_undone() -> None:
     app = serve(source)
     assert call(app, ("POST", "/kevlar/groups/0/drain"))[0].status_code == 202
     assert source.grace == 60.0
-    for name, seconds in (("grace", 2.5), ("deadline", 3.5)):  # the latter is an older name
-        assert call(app, ("POST", f"/kevlar/groups/0/drain?{name}={seconds}"))[0].status_code == 202
-        assert source.grace == seconds
+    assert call(app, ("POST", "/kevlar/groups/0/drain?grace=2.5"))[0].status_code == 202
+    assert source.grace == 2.5
     for bad in ("-1", "x", "nan", "inf", "1e9", ""):
         response = call(app, ("POST", f"/kevlar/groups/0/drain?grace={bad}"))[0]
         assert response.status_code == 400 and "grace: must be" in response.json()["error"]["message"]
     assert call(app, ("POST", "/kevlar/groups/0/undrain"))[0].status_code == 202
     for owner, status in (("audit", 202), ("device", 400)):
         assert call(app, ("POST", f"/kevlar/groups/0/undrain?owner={owner}"))[0].status_code == status
-    assert source.actions == [*[("drain", 0)] * 3, ("undrain of operator", 0), ("undrain of audit", 0)]
+    assert source.actions == [*[("drain", 0)] * 2, ("undrain of operator", 0), ("undrain of audit", 0)]
 
 
 def roll(source: Source, body: bytes, key: str = "", **keys: str) -> httpx.Response:
@@ -311,8 +310,7 @@ def test_weights_route_starts_a_rolling_update() -> None:
     [(request, _)] = source.updates
     assert (request.model_path, request.weight_version, request.load_format) == ("/new", "two", None)
     assert roll(source, b'{"model_path": "/new", "load_format": null}').status_code == 202
-    assert roll(source, b'{"model_path": "/new", "deadline": 7}').status_code == 202  # an older name
-    assert [grace for _, grace in source.updates] == [5.0, 600.0, 7.0]
+    assert [grace for _, grace in source.updates] == [5.0, 600.0]
     source.conflict = "generation is paused"
     refused = roll(source, b'{"model_path": "/new"}')
     assert (refused.status_code, refused.json()["error"]["message"]) == (409, "generation is paused")
@@ -330,7 +328,7 @@ def test_weights_route_starts_a_rolling_update() -> None:
         (b'{"model_path": 3}', "model_path: must be a string, got '3'"),
         (b'{"model_path": "/x", "weight_version": ["a"]}', "weight_version: must be a string"),
         (b'{"model_path": "/x", "flush_cache": false}', "'flush_cache' is not known"),
-        (b'{"model_path": "/x", "deadline": -1}', "grace: must be 0 to"),
+        (b'{"model_path": "/x", "grace": -1}', "grace: must be 0 to"),
         (b'{"model_path": "/x", "grace": NaN}', "grace: must be 0 to"),
         (b'{"model_path": "/x", "grace": {}}', "grace: must be 0 to"),
         (b'\xff{"model_path": "/x"}', "not JSON"),

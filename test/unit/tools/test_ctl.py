@@ -198,7 +198,7 @@ def test_restart_all_restarts_one_group_at_a_time(fake: Fake) -> None:
     lines_logged: list[str] = []
     done = moves(fake, lines_logged).restart_all()
     assert [(each["group"], each["epoch"]) for each in done] == [(0, 2), (1, 2)]
-    drain = "/kevlar/groups/{}/drain?deadline=1.0"
+    drain = "/kevlar/groups/{}/drain?grace=1.0"
     assert fake.asked == [
         drain.format(0), "/kevlar/groups/0/restart", drain.format(1), "/kevlar/groups/1/restart"
     ]  # fmt: skip
@@ -259,7 +259,7 @@ def test_drain_and_undrain(fake: Fake) -> None:
     assert drained.returncode == 0 and json.loads(drained.stdout) == {"group": 1, "action": "drain"}
     assert "draining, 0 requests running" in drained.stderr
     assert ctl(fake, "undrain", "1").returncode == 0
-    assert fake.asked == ["/kevlar/groups/1/drain?deadline=0.0", "/kevlar/groups/1/undrain"]
+    assert fake.asked == ["/kevlar/groups/1/drain?grace=0.0", "/kevlar/groups/1/undrain"]
     unknown = ctl(fake.url.removeprefix("http://"), "drain", "7")
     assert unknown.returncode == 1 and "there is no group 7; known groups: 0, 1" in unknown.stderr
 
@@ -276,8 +276,8 @@ def test_each_command_has_its_own_default_grace_period(fake: Fake) -> None:
     fake.updates = [update("done")]
     assert ctl(fake, "drain", "1").returncode == 0
     assert ctl(fake, "weights", ".").returncode == 0
-    assert fake.asked[0] == "/kevlar/groups/1/drain?deadline=60.0"
-    assert (fake.bodies[0]["deadline"], fake.bodies[0]["model_path"]) == (600.0, os.getcwd())
+    assert fake.asked[0] == "/kevlar/groups/1/drain?grace=60.0"
+    assert (fake.bodies[0]["grace"], fake.bodies[0]["model_path"]) == (600.0, os.getcwd())
 
 
 def test_a_server_without_an_admin_key_names_the_remedy_for_its_403(fake: Fake) -> None:
@@ -347,7 +347,7 @@ def test_weights_waits_for_the_rolling_update(fake: Fake) -> None:
     fake.updates.append(update("done"))
     lines_logged: list[str] = []
     assert moves(fake, lines_logged).roll_weights("/new", "two", None)["seconds"] == 1.25
-    assert fake.bodies == [{"model_path": "/new", "weight_version": "two", "load_format": None, "deadline": 1.0}]
+    assert fake.bodies == [{"model_path": "/new", "weight_version": "two", "load_format": None, "grace": 1.0}]
     assert lines_logged == [
         "worker group 0: loads the weights; still to update: group 0, group 1; requests on the old weights: 3",
         "worker group 1: its requests end; still to update: group 1; requests on the old weights: 3",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import subprocess
 import sys
 import tomllib
@@ -11,7 +10,6 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-import sglang_cpu
 from sglang_kevlar.config import gpu_driver
 from sglang_kevlar.config.plan import EXIT_CONFIG
 from sglang_kevlar.install_engine import host, pins, torchvision_hook
@@ -117,13 +115,6 @@ def test_the_pth_hook_does_nothing_if_the_package_is_uninstalled(tmp_path: Path)
         command = [sys.executable, *options, PROGRAMS / "print_import_hooks.py", tmp_path]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
         assert done.stderr == "" and ("torchvision_shim" in done.stdout) is hooked
-
-
-def test_hooks_and_entry_points_of_older_versions_still_resolve() -> None:
-    """Upgrading only the package leaves the old .pth hook in place, and updating a checkout leaves old entry points."""
-    for name in ("activate", "torchvision_shim"):
-        assert getattr(importlib.import_module("sglang_kevlar.platform"), name) is getattr(sglang_cpu, name)
-    assert importlib.import_module("sglang_kevlar.platform.torchvision_shim") is sglang_cpu.torchvision_shim
 
 
 def test_a_missing_engine_uses_the_exit_status_of_a_configuration_error() -> None:

@@ -138,7 +138,7 @@ class UpdatePreload:
             formats = {launch.load_format, files.load_format}
             is_serialized = getattr(model.hf_config, "quantization_config", None) is not None
             reasons = {
-                "update-preload is disabled": not self._is_enabled,
+                "this SGLang release has changed its loader": not self._is_enabled,
                 f"of --load-format {launch.load_format}": not _has_default_loader(options),
                 f"of its load format {files.load_format}": len(formats) > 1 and not formats <= set(_PLAIN_FORMATS),
                 "the weights are quantized while they are loaded": model.quantization and not is_serialized,
