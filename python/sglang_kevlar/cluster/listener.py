@@ -8,7 +8,14 @@ from collections.abc import Callable
 import zmq
 
 from sglang_kevlar.cluster.driver import SessionDriver
-from sglang_kevlar.cluster.protocol import BadFrameError, RefusedMessage, decode, encode, from_group, version_of
+from sglang_kevlar.cluster.protocol import (
+    BadFrameError,
+    RefusedMessage,
+    decode,
+    encode,
+    from_group,
+    refusal_of_other_version,
+)
 from sglang_kevlar.cluster.server_socket import SocketRouter
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Dial, Effect, Event, HangUp, Joined, Send
@@ -17,9 +24,6 @@ from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.core import clock
 
 logger = logging.getLogger(__name__)
-
-#: The session name in a reply to a peer whose session is unknown.
-_NO_SESSION = "none"
 
 
 class Listener(SessionDriver):
@@ -88,7 +92,7 @@ class Listener(SessionDriver):
             elif isinstance(arrival, Frame):
                 self._on_frame(arrival, now)
             else:
-                self._on_bad(arrival.sender, arrival.problem, _NO_SESSION, None, now)
+                self._on_bad(arrival.sender, arrival.problem, now)
         # Tick after the messages, which may prove a peer alive. Tick even if more are pending, because heartbeats are
         # due.
         if self._is_due(now):
@@ -97,22 +101,24 @@ class Listener(SessionDriver):
         return more
 
     def _on_frame(self, frame: Frame, now: float) -> None:
+        if not self.sessions.has_joined(frame.sender) and (refusal := refusal_of_other_version(frame.data)):
+            self._act([Send(frame.sender, refusal), HangUp(frame.sender)])
+            return
         try:
             message = decode(from_group, frame.data)
         except BadFrameError as problem:
-            session, version = version_of(frame.data) or (_NO_SESSION, None)
-            self._on_bad(frame.sender, str(problem), session, version, now)
+            self._on_bad(frame.sender, str(problem), now)
             return
         self._act(self.sessions.on_message(frame.sender, message, now))
 
-    def _on_bad(self, sender: bytes, problem: str, session: str, version: int | None, now: float) -> None:
+    def _on_bad(self, sender: bytes, problem: str, now: float) -> None:
         self._log("bad", "Invalid message from sender %r: %s", sender, problem)
-        self._act(self.sessions.on_bad_frame(sender, problem, session, version, now))
+        self._act(self.sessions.on_bad_frame(sender, problem, now))
 
     def _carry_out(self, effect: Effect, now: float) -> None:
         if isinstance(effect, Send):
             if isinstance(effect.message, RefusedMessage):
-                self._log("refused", "Refused a group's join request: %s", effect.message.reason)
+                self._log("refused", "Refused a join request: %s", effect.message.reason)
             if not self._router.send(effect.to, encode(effect.message)):
                 self._pending.extend(self.sessions.on_unread(effect.to, now))
         elif isinstance(effect, HangUp):

@@ -8,28 +8,26 @@ after which neither side accepts any message of that session. `cluster.sessions.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
 
-from sglang_kevlar.config.configuration import MAX_RANKS, MAX_TEXT, Configuration, Flags, Short, Text
-from sglang_kevlar.core.causes import decode_diagnosis
+from sglang_kevlar.config.configuration import MAX_RANKS, MAX_TEXT, Configuration, Short, Text
+from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.core.evidence import FailureFacts
-from sglang_kevlar.core.group_messages import FAILURE_FACTS, HANG_REPORT, GroupPhase, LossKind
+from sglang_kevlar.core.group_messages import GroupPhase, LossKind
 from sglang_kevlar.core.hang_report import HangReport
+from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
 if TYPE_CHECKING:
     from sglang_kevlar.config.plan import KevlarArgs
 
-#: A group may run another version of SGLang-Kevlar than its frontends if this number matches. Increase it whenever one
-#: side would misread the other (`test/unit/test_versions.py`).
-CLUSTER_VERSION = 1
-#: Frontends are peers if this matches too. It names the release that last changed `streams.peers.protocol`, or the
-#: events that a frontend makes of a peer's records. A frontend joins with it as its `Configuration.version`, because
-#: 0.2.0 accepts only a peer that has "0.2.0" there.
-PEER_VERSION = "0.2.0"
+#: Frontends, groups and nodes talk to each other only if this number is equal. It covers these messages and all that
+#: they carry, including `streams.peers.protocol` and the events that a frontend makes of a peer's records. Raise it
+#: with the first change to any of them after a release (`test/unit/test_versions.py`).
+CLUSTER_VERSION = 2
 
 #: ZMQ closes a connection on which a larger frame arrives. So the sender checks each payload first (`payload_problem`).
 MAX_FRAME_BYTES = 64 << 20
@@ -62,23 +60,31 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     url: Text = ""
 
 
-class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The gateway's view of its group. Each state is a full snapshot, so a frontend needs no earlier one."""
 
     #: How many times the group has started, as counted on the group's host.
     epoch: Number
     phase: GroupPhase
-    #: SGLang's `Scheduler.get_init_info`, while the group is ready. See also `FAILURE_FACTS` and `HANG_REPORT`.
+    #: SGLang's `Scheduler.get_init_info`, while the group is ready.
     init_info: dict[str, object] | None = None
     #: Why the last epoch ended, or why the current one cannot start.
     cause: Text = ""
     #: How the last epoch failed. None if no epoch has failed.
     kind: LossKind | None = None
+    #: The record of the epoch's end, while the group is down.
+    failure: FailureFacts | None = None
+    #: As in `GroupReportMessage`, like ``recovery`` and ``worn_s``.
+    hang_report: HangReport | None = None
+    recovery: Recovery | None = None
+    worn_s: Number = 0
+    #: `QuietTime.reported_s`
+    quiet_s: Number = 0
     #: Whether the receiving frontend is the primary. Only the primary may modify the group and choose its KV
     #: replication target.
     primary: bool = False
     #: Suspected, unconfirmed problems of the group.
-    suspicions: Annotated[list[Text], Meta(max_length=MAX_RANKS)] = []
+    suspicions: Annotated[list[Suspicion], Meta(max_length=MAX_RANKS)] = []
     pids: Annotated[dict[Short, Number], Meta(max_length=MAX_RANKS)] = {}
     role: Literal["active", "standby"] = "active"
     loads: Annotated[list[dict[str, object]], Meta(max_length=MAX_RANKS)] = []
@@ -90,29 +96,15 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     #: Whether a rank of this node is in a long step, for which ranks of other nodes may wait.
     busy: bool = False
 
-    def hang_report(self) -> HangReport | None:
-        try:
-            return msgspec.convert((self.init_info or {}).get(HANG_REPORT), HangReport | None)
-        except msgspec.ValidationError:
-            return None
-
-    def failure_facts(self) -> FailureFacts:
-        """The record of the epoch's end, while the group is down."""
-        reported = (self.init_info or {}).get(FAILURE_FACTS)
-        try:
-            facts = msgspec.convert(reported, FailureFacts)
-        except msgspec.ValidationError:
-            facts = FailureFacts()
-        if isinstance(reported, dict) and "exit_status" in reported:
-            return facts
-        # An older version tells of a crash only by its kind, and has the diagnosis in the text.
-        has_crashed = self.phase == "down" and self.kind in (None, "exit", "report")
-        diagnosis = decode_diagnosis(self.cause)
-        return msgspec.structs.replace(facts, exit_status=1 if has_crashed else None, diagnosis=diagnosis)
-
 
 class _Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="type"):
     session: Session
+
+
+class _Opening(_Message, frozen=True, kw_only=True):
+    """The first message on a connection. These two fields and `RefusedMessage` are the same in every version."""
+
+    version: int = CLUSTER_VERSION
 
 
 #: Keys of `Setup.kevlar` that are not flags: the number of groups that have joined, and the frontend's SGLang version.
@@ -131,23 +123,18 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     @classmethod
     def of(cls, argv: list[str], kevlar: KevlarArgs) -> Setup:
-        settings = msgspec.to_builtins(kevlar)
-        if kevlar.shadow_memory is None:
-            del settings["shadow_memory"]  # a group of an older version accepts only a number
-        return cls(argv=argv, kevlar=settings)
+        return cls(argv=argv, kevlar=msgspec.to_builtins(kevlar))
 
 
-class AskMessage(_Message, frozen=True, kw_only=True, tag="ask"):
+class AskMessage(_Opening, frozen=True, kw_only=True, tag="ask"):
     """A group asks which flags to start with. The connection carries nothing else."""
-
-    version: int = CLUSTER_VERSION
 
 
 class SetupMessage(_Message, frozen=True, kw_only=True, tag="told"):
     setup: Setup
 
 
-class AskWeightsMessage(_Message, frozen=True, kw_only=True, tag="ask_weights"):
+class AskWeightsMessage(_Opening, frozen=True, kw_only=True, tag="ask_weights"):
     """A starting rank asks where it can copy its weights from. The connection carries nothing else."""
 
     rank: Number
@@ -158,15 +145,14 @@ class WeightsAtMessage(_Message, frozen=True, kw_only=True, tag="weights_at"):
     endpoints: Annotated[dict[Number, Text], Meta(max_length=1024)]
 
 
-class DevicesMessage(_Message, frozen=True, kw_only=True, tag="devices"):
+class DevicesMessage(_Opening, frozen=True, kw_only=True, tag="devices"):
     """A host's report on its devices, or the frontend's reply (`devices.protocol`). The connection carries nothing
     else. Only a frontend whose `Setup` has ``device_failover`` gets this message."""
 
     payload: Payload
 
 
-class JoinMessage(_Message, frozen=True, kw_only=True, tag="join"):
-    version: int = CLUSTER_VERSION
+class JoinMessage(_Opening, frozen=True, kw_only=True, tag="join"):
     identity: Identity
     configuration: Configuration
     state: GroupState
@@ -178,8 +164,6 @@ class WelcomeMessage(_Message, frozen=True, kw_only=True, tag="welcome", omit_de
     identity: Identity | None = None
     #: Seconds of silence after which either side abandons the session.
     lease: Annotated[float, Meta(ge=0.5, le=600)]
-    #: Whether the frontend reads `QueueReportOutput`. An older frontend would end the session over one.
-    reads_queue_reports: bool = False
 
 
 class RefusedMessage(_Message, frozen=True, kw_only=True, tag="refused"):
@@ -272,15 +256,18 @@ to_group = msgspec.msgpack.Decoder(ToGroup)
 _encoder = msgspec.msgpack.Encoder()
 
 
-class _AnyVersion(msgspec.Struct, frozen=True, tag_field="type", tag="join"):
+class _AnyOpening(msgspec.Struct, frozen=True):
+    """An `_Opening` of any version."""
+
+    type: Literal["ask", "ask_weights", "devices", "join"]
     session: Session
-    version: int
+    #: Version 1 names itself only in some of them.
+    version: int = 1
 
 
-_any_version = msgspec.msgpack.Decoder(_AnyVersion)
+_any_opening = msgspec.msgpack.Decoder(_AnyOpening)
 
 _M = TypeVar("_M")
-_FLAGS = "kevlar_flags"
 
 
 class BadFrameError(Exception):
@@ -288,7 +275,7 @@ class BadFrameError(Exception):
 
 
 def encode(message: FromGroup | ToGroup) -> bytes:
-    return _encoder.encode(_packed(message) if isinstance(message, JoinMessage) else message)
+    return _encoder.encode(message)
 
 
 def decode(decoder: msgspec.msgpack.Decoder[_M], frame: bytes) -> _M:
@@ -296,38 +283,24 @@ def decode(decoder: msgspec.msgpack.Decoder[_M], frame: bytes) -> _M:
     if len(frame) > MAX_FRAME_BYTES:
         raise BadFrameError(f"{len(frame)} bytes exceed the frame limit of {MAX_FRAME_BYTES}")
     try:
-        message = decoder.decode(frame)
-        return cast(_M, _unpacked(message)) if isinstance(message, JoinMessage) else message
+        return decoder.decode(frame)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise BadFrameError(clip(str(error) or type(error).__name__, 200)) from None
 
 
-def _packed(join: JoinMessage) -> JoinMessage:
-    """`Configuration.flags` travels in ``init_info``. Older frontends ignore a new key, but not a new field."""
-    if join.configuration.flags is None:
-        return join
-    return _with(join, None, {**(join.state.init_info or {}), _FLAGS: join.configuration.flags})
-
-
-def _unpacked(join: JoinMessage) -> JoinMessage:
-    info = dict(join.state.init_info or {})
-    return _with(join, msgspec.convert(info.pop(_FLAGS), Flags), info or None) if _FLAGS in info else join
-
-
-def _with(join: JoinMessage, flags: Flags | None, init_info: dict[str, object] | None) -> JoinMessage:
-    replace = msgspec.structs.replace
-    return replace(
-        join, configuration=replace(join.configuration, flags=flags), state=replace(join.state, init_info=init_info)
-    )
-
-
-def version_of(frame: bytes) -> tuple[str, int] | None:
-    """Session and version of a `JoinMessage`, even if the rest of it is in another version of this protocol."""
+def refusal_of_other_version(frame: bytes) -> RefusedMessage | None:
+    """The reply to the first message on a connection, if that is in another version of this protocol."""
     try:
-        join = _any_version.decode(frame)
+        opening = _any_opening.decode(frame)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return None
-    return join.session, join.version
+    if opening.version == CLUSTER_VERSION:
+        return None
+    reason = (
+        f"the cluster protocol is version {CLUSTER_VERSION} on the listening host and version {opening.version} on "
+        "the joining host; upgrade SGLang-Kevlar on the host with the lower one"
+    )
+    return RefusedMessage(session=opening.session, reason=reason)
 
 
 def payload_problem(payload: bytes) -> str | None:

@@ -60,7 +60,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     context_length: Annotated[int, Meta(ge=1)]
     #: further flags that affect the output, by name
     other: Values = {}
-    #: None if every resolved value must be equal: between the nodes of a group, and for a group of an older version.
+    #: None if every resolved value must be equal, as between the nodes of a group.
     flags: Flags | None = None
 
     def values(self) -> dict[str, object]:

@@ -79,13 +79,13 @@ class BatchRules(msgspec.Struct, frozen=True):
     #: A limit of the prefill is a multiple of ``prefill_unit``, and at least ``min_prefill_tokens``.
     prefill_unit: int
     min_prefill_tokens: int
+    #: the largest prefill that the launch's flags allow
+    launch_prefill_tokens: int
     #: whether the scheduler splits long prompts; otherwise a limit only keeps prompts apart
     is_chunked: bool = True
     #: SGLang divides its flags among attention DP ranks, and the requests also among pipeline stages.
     dp_ranks: int = 1
     stages: int = 1
-    #: the largest prefill that the launch's flags allow; 0 for a group of an older version
-    launch_prefill_tokens: int = 0
 
     @property
     def floor(self) -> BatchSize:

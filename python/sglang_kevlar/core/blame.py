@@ -157,7 +157,7 @@ class Judge:
 
         has_no_other_cause = self._was_alone(prime_suspect, suspects) and not may_be_too_large
         has_no_failover_left = self._journal.attempts_left(prime_suspect.entry) <= 0
-        # A group of an older version, or of another primary frontend, has not given the trial the smallest chunks.
+        # A group of another primary frontend has not given the trial the smallest chunks.
         is_conclusive = was_isolated and not self.limits.awaits_smaller_chunks(incident)
         has_failed_last_trial = prime_suspect is on_trial and (is_conclusive or has_no_failover_left)
         if has_no_other_cause or has_failed_last_trial:

@@ -1,55 +1,58 @@
 """The causes of failures and suspicions, as typed values. Decisions use these values, and never the text beside them.
 
-Text is read only here, when it comes in: the errors of PyTorch, CUDA and NCCL, and the reports of other hosts. Those
-carry a symptom, and in older versions a diagnosis, as a fixed phrase in a text, so the phrases below are a wire format.
+Text is read only here, when it comes in, and only that of others: the errors of PyTorch, CUDA and NCCL.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from enum import Enum, auto
+from enum import Enum, StrEnum, auto
 from traceback import walk_tb
+from typing import Annotated
 
+import msgspec
 from msgspec.structs import replace
 
 from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
 
 
-class Symptom(Enum):
-    """A suspicion that calls for more than routing around the group. The value ends the suspicion's text."""
+class Symptom(StrEnum):
+    """What calls for more than routing around a group."""
 
-    HELD_UP = "is held up by a debugger or a CPU limiter"
+    HELD_UP = auto()
     #: a remote group that exits when its requests have migrated
-    EXITING = "is told to end"
-    STALLED = "has stalled in a forward pass"
-    #: while it schedules, detokenizes or idles. A frontend of an older version only routes around such a group.
-    STALLED_OUTSIDE_PASS = "has stalled outside a forward pass"
+    EXITING = auto()
+    STALLED = auto()
+    #: while it schedules, detokenizes or idles
+    STALLED_OUTSIDE_PASS = auto()
 
-    def of(self, subject: str) -> str:
-        return f"{subject} {self.value}"
-
-
-def decode_symptoms(suspicions: Iterable[str]) -> frozenset[Symptom]:
-    """The symptoms in the suspicions that another host has reported."""
-    return frozenset(symptom for text in suspicions for symptom in Symptom if text.endswith(symptom.value))
+    def of(self, subject: str) -> Suspicion:
+        return Suspicion(f"{subject} {_PHRASES[self]}", self)
 
 
-def encode_diagnosis(diagnosis: Diagnosis | None, cause: str) -> str:
-    """The cause of an epoch's end, for operators and for frontends of older versions."""
-    if diagnosis is None or decode_diagnosis(cause):
+_PHRASES = {
+    Symptom.HELD_UP: "is held up by a debugger or a CPU limiter",
+    Symptom.EXITING: "is told to end",
+    Symptom.STALLED: "has stalled in a forward pass",
+    Symptom.STALLED_OUTSIDE_PASS: "has stalled outside a forward pass",
+}
+
+
+class Suspicion(msgspec.Struct, frozen=True):
+    """Something that may be wrong with a group, and is not proven yet."""
+
+    #: for operators
+    text: Annotated[str, msgspec.Meta(max_length=4096)]
+    #: None if it is enough to route new requests around the group
+    symptom: Symptom | None = None
+
+
+def with_culprit(diagnosis: Diagnosis | None, cause: str) -> str:
+    """The cause of an epoch's end, for operators."""
+    if diagnosis is None:
         return cause
     culprit = f"the feature {diagnosis.feature}" if diagnosis.verdict is Verdict.FEATURE else "a GPU"
     return f"{culprit} has failed: {cause}"
-
-
-_DIAGNOSIS = re.compile(r"(?:node \d+[^:]*: )?(?:the feature ([a-z-]+)|a GPU) has failed: ")
-
-
-def decode_diagnosis(cause: str) -> Diagnosis | None:
-    if (found := _DIAGNOSIS.match(cause)) is None:
-        return None
-    return Diagnosis(Verdict.FEATURE, found[1]) if found[1] else Diagnosis(Verdict.DEVICE)
 
 
 class ErrorKind(Enum):

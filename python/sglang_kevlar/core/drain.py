@@ -126,7 +126,7 @@ class Drainer:
             has_successor = not channel.lifecycle.serves or self.groups.is_borrowing()
             if has_successor and (targets := relief.plan(clock.monotonic())):
                 self._relieved.add(channel)
-                self._migrate(channel, targets, "; ".join(channel.lifecycle.suspicions), "hang")
+                self._migrate(channel, targets, channel.lifecycle.why_suspect, "hang")
 
     def _relief_of(self, channel: Channel) -> StallRelief:
         if channel not in self._reliefs:

@@ -79,7 +79,7 @@ class FailureFacts(msgspec.Struct, frozen=True):
     needs_new_launch: bool = False
     #: whether the epoch ran in the processes of the last one
     was_reset: bool = False
-    #: what was left of the last reset's probation (`core.recovery.PROBATION_S`); None if the host has not told
+    #: what was left of the last reset's probation (`core.recovery.PROBATION_S`); None unless the supervisor has said
     probation_s: float | None = None
 
     @property

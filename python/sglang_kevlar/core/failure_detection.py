@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 
 import msgspec
 
 from sglang_kevlar.core.activity_log import ActivityLog
-from sglang_kevlar.core.causes import Symptom, decode_symptoms
+from sglang_kevlar.core.causes import Suspicion, Symptom
 from sglang_kevlar.core.evidence import FailureFacts, site_of
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, LossKind
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
@@ -180,7 +180,7 @@ class EpochWatch:
         self._max_tick = max_tick
         self._silence = 0.0
         self._busy_elsewhere = False
-        self._suspicions_elsewhere: Sequence[str] = ()
+        self._suspicions_elsewhere: Sequence[Suspicion] = ()
         #: by name: when the process was first seen stopped, the watched seconds since, and `Observation.runs`
         self._stopped: dict[str, tuple[float, float, int]] = {}
         #: by name: seconds for which the process was stopped, minus half of those in which it ran
@@ -189,8 +189,8 @@ class EpochWatch:
         self._phases: dict[str, PhaseWatch] = {}
         #: times of errors, each with the fingerprint of its request
         self._errors: deque[tuple[float, frozenset[Hashable]]] = deque(maxlen=max(1, args.error_budget))
-        self.suspicions: tuple[str, ...] = ()
-        #: what the suspicions mean for the group's requests
+        self.suspicions: tuple[Suspicion, ...] = ()
+        #: those of ``suspicions``; `adopt` sets both
         self.symptoms: frozenset[Symptom] = frozenset()
         #: None unless the group has stalled. Of a group on another host, only the ``symptoms`` tell that.
         self.stall: Stall | None = None
@@ -199,19 +199,20 @@ class EpochWatch:
         self._step_s = self._last_step_s = 0.0
         self.activity = ActivityLog()
 
-    def on_report(self, busy_elsewhere: bool = False, suspicions_elsewhere: Sequence[str] = ()) -> None:
+    def on_report(self, busy_elsewhere: bool = False, suspicions_elsewhere: Sequence[Suspicion] = ()) -> None:
         """The supervisor has reported. ``busy_elsewhere``: ranks of the group on other hosts are in a long step.
         ``suspicions_elsewhere``: what may be wrong with them."""
         self._silence = 0.0
         self._busy_elsewhere = busy_elsewhere
         self._suspicions_elsewhere = suspicions_elsewhere
 
-    def adopt(self, suspicions: Sequence[str]) -> None:
-        """Take the suspicions of the host that observes the group's processes."""
-        self.suspicions, self.symptoms = tuple(suspicions), decode_symptoms(suspicions)
+    def adopt(self, suspicions: Iterable[Suspicion]) -> None:
+        """Replace the suspicions, for example with those of the host that observes the group's processes."""
+        self.suspicions = tuple(dict.fromkeys(suspicions))
+        self.symptoms = frozenset(each.symptom for each in self.suspicions if each.symptom is not None)
 
     @property
-    def held_up(self) -> list[str]:
+    def held_up(self) -> list[Suspicion]:
         """A suspicion for each process of this host that is held up."""
         return [Symptom.HELD_UP.of(name) for name in sorted(self._held_up)]
 
@@ -245,25 +246,25 @@ class EpochWatch:
     def observe(self, obs: Observation, now: float) -> Loss | None:
         self.activity.record(now, obs)
         tick = self._watched_until(now)
-        suspicions: list[str] = []
+        suspicions: list[Suspicion] = []
         if self._silence > REPORT_TIMEOUT_S:
-            suspicions.append("supervisor silent")
+            suspicions.append(Suspicion("supervisor silent"))
         loss = self._observe_stopped(obs, tick, now, suspicions)
         self._observe_held_up(obs.stopped | obs.traced, tick)
         suspicions += [*self.held_up, *self._suspicions_elsewhere]
-        self.symptoms = decode_symptoms(self._suspicions_elsewhere) | ({Symptom.HELD_UP} if self._held_up else set())
-        hang = self._observe_phases(obs, tick, now, suspicions)
+        is_held_up = any(each.symptom is Symptom.HELD_UP for each in suspicions)
+        hang = self._observe_phases(obs, is_held_up, tick, now, suspicions)
         busy = {name: beat for name, beat in obs.beats.items() if beat.phase in _BUSY}
         hung_device = None
-        if Symptom.HELD_UP in self.symptoms:
+        if is_held_up:
             self.stall = None
         else:
             self._observe_progress(obs, busy, tick, now, suspicions)
             hung_device = self._observe_device_waits(busy, tick, now)
-        self.suspicions = tuple(dict.fromkeys(suspicions))
+        self.adopt(suspicions)
         return loss or hang or hung_device
 
-    def _observe_stopped(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:
+    def _observe_stopped(self, obs: Observation, tick: float, now: float, suspicions: list[Suspicion]) -> Loss | None:
         loss = None
         seen: dict[str, tuple[float, float, int]] = {}
         for name in sorted(obs.stopped):
@@ -272,7 +273,7 @@ class EpochWatch:
             if runs != before:  # it ran between two observations, so this is another stop
                 since, watched = now, -tick
             seen[name] = (since, watched + tick, runs)
-            suspicions.append(f"{name} stopped")
+            suspicions.append(Suspicion(f"{name} stopped"))
             # A group serves without its supervisor, and needs it only to restart. So a stopped supervisor is no loss.
             if watched + tick > self._args.stop_grace and name != SUPERVISOR:
                 cause = f"{name} stopped (state T) for {now - since:.2f} s"
@@ -295,11 +296,12 @@ class EpochWatch:
             if total > self._args.stop_grace:
                 self._held_up.add(name)
 
-    def _observe_phases(self, obs: Observation, tick: float, now: float, suspicions: list[str]) -> Loss | None:
+    def _observe_phases(
+        self, obs: Observation, is_held_up: bool, tick: float, now: float, suspicions: list[Suspicion]
+    ) -> Loss | None:
         loss = None
         # The loops of all ranks step together, so an idle rank may be waiting for a busy one.
         busy = self._busy_elsewhere or any(beat.phase in _BUSY for beat in obs.beats.values())
-        held_up = Symptom.HELD_UP in self.symptoms
         for name, beat in obs.beats.items():
             watch = self._phases.get(name)
             if watch is None or not watch.same_phase(beat):
@@ -308,17 +310,19 @@ class EpochWatch:
             limit = deadline(beat, self._args)
             if limit is None or (busy and beat.phase is Phase.IDLE):
                 continue
-            if held_up and watch.held_up < HELD_UP_EXTENSION_S:
+            if is_held_up and watch.held_up < HELD_UP_EXTENSION_S:
                 watch.held_up += tick
                 continue
             if obs.compiling and watch.compiled < COMPILE_TIME_S and nears_deadline(beat, self._args, now):
                 watch.compiled += tick
-                suspicions.append(f"{_subject(name, obs)} may be waiting for a kernel that is being compiled")
+                suspicions.append(
+                    Suspicion(f"{_subject(name, obs)} may be waiting for a kernel that is being compiled")
+                )
                 continue
             watch.advance(tick, obs.cpu.get(name))
             if watch.watched > limit:
                 what = f"{_subject(name, obs)} in {beat.phase.name} for {watch.watched:.1f} s (limit {limit:.1f} s)"
-                suspicions.append(what)
+                suspicions.append(Suspicion(what))
                 if watch.age > limit:
                     since = min(max(beat.since_ns / 1e9, 0.0), now - watch.watched)
                     cause, facts = f"{what}, {beat.tokens} tokens", FailureFacts(site_of(name))
@@ -326,7 +330,7 @@ class EpochWatch:
         return loss
 
     def _observe_progress(
-        self, obs: Observation, busy: Mapping[str, Heartbeat], tick: float, now: float, suspicions: list[str]
+        self, obs: Observation, busy: Mapping[str, Heartbeat], tick: float, now: float, suspicions: list[Suspicion]
     ) -> None:
         """A stall alone kills nothing: Triton compiles inside the rank's process, which looks the same."""
         step_s = min((self._phases[name].watched for name in busy), default=0.0)
@@ -349,7 +353,6 @@ class EpochWatch:
             self.stall = Stall(since, since, since - INTAKE_S - self._last_step_s if any(scheduling) else math.inf)
         symptom = Symptom.STALLED_OUTSIDE_PASS if all(scheduling) else Symptom.STALLED
         suspicions.append(symptom.of(_subject(name, obs)))
-        self.symptoms |= {symptom}
 
     def _is_step_stalled(self, busy: Mapping[str, Heartbeat], is_compiling: bool, tick: float) -> bool:
         """Ranks wait for each other, so one with a reason to take longer excuses all."""

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Literal
 
 from sglang_kevlar.core.batch_sizes import BatchRules
-from sglang_kevlar.core.causes import Symptom
+from sglang_kevlar.core.causes import Suspicion, Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.hang_report import HangReport
@@ -66,7 +66,7 @@ class GroupLifecycle:
         self.kill: KillGroupMessage | None = None
         #: name of the group's weights; `CHANGING` during an update, or if they are unknown
         self.weights = CHANGING
-        #: their id; empty for an external worker, an older version, and weights that cannot be identified
+        #: their id; empty for an external worker, and for weights that cannot be identified
         self.weights_id = ""
         #: whether the group is loading other files, so that `weights_id` is out of date
         self.awaits_weights_id = False
@@ -87,7 +87,7 @@ class GroupLifecycle:
         self.reported_at = math.inf
         #: equal for groups that should be equally fast; empty while that is unknown
         self.hardware = ""
-        #: None if the frontend cannot limit the group's batches: an external worker, or an older version
+        #: None if the frontend cannot limit the group's batches, as those of an external worker
         self.batch_rules: BatchRules | None = None
         #: when the frontend connected to it (monotonic time)
         self.connected_at = 0.0
@@ -196,9 +196,13 @@ class GroupLifecycle:
         return self.slowdown > 1
 
     @property
-    def suspicions(self) -> tuple[str, ...]:
+    def suspicions(self) -> tuple[Suspicion, ...]:
         """What may be wrong with the group, and is not proven yet."""
         return self.watch.suspicions
+
+    @property
+    def why_suspect(self) -> str:
+        return "; ".join(each.text for each in self.suspicions)
 
     @property
     def held_up(self) -> bool:

@@ -11,8 +11,10 @@ from typing import Any, Literal
 
 import msgspec
 
+from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.core.evidence import Site
 from sglang_kevlar.core.hang_report import HangReport
+from sglang_kevlar.core.recovery import Recovery
 
 #: seconds between two reports when nothing changes
 REPORT_INTERVAL_S = 0.5
@@ -32,7 +34,7 @@ BATCH_RULES = "batch_rules"
 GPU_NAME = "gpu_name"
 #: TP size, PP size and share of a `core.layout.ReducedLayout`; absent in the configured layout
 REDUCED_LAYOUT = "reduced_layout"
-#: the group's `core.feature_switches.Switch` of each feature; absent if it runs a version without switches
+#: the group's `core.feature_switches.Switch` of each feature
 SWITCHES = "switches"
 #: whether a rank of the group's previous epoch has failed by itself
 HAD_CRASHED = "had_crashed"
@@ -62,18 +64,8 @@ WEIGHTS_AT = "weights_at"
 WEIGHTS_NAME = "weights_name"
 #: the `weights.kept_changes.KeptChanges` of a group that was reset after updates; otherwise absent
 KEPT_CHANGES = "kept_changes"
-#: the id of the weights that the ranks have loaded; absent if the group runs a version without ids
+#: the id of the weights that the ranks have loaded
 WEIGHTS_ID = "weights_id"
-#: the `core.recovery.Recovery` by which the group has returned; absent after a supervisor's first start
-RECOVERY = "recovery"
-#: for how many more seconds the ranks are worn after their reset; absent in older versions
-WORN_S = "worn_s"
-#: `core.stall.QuietTime` of a group on another host, in whole seconds; absent if it is short, and in older versions
-QUIET_S = "quiet_s"
-#: While a group on another host is down: its `core.evidence.FailureFacts`. Older versions ignore it.
-FAILURE_FACTS = "failure_facts"
-#: In any phase of a group on another host: `GroupReportMessage.hang_report`. Older versions ignore it.
-HANG_REPORT = "hang_report"
 
 GroupPhase = Literal["starting", "ready", "down", "stopped"]
 
@@ -120,12 +112,16 @@ class GroupReportMessage(msgspec.Struct, frozen=True, kw_only=True, tag="report"
     #: Whether ranks of this group on other hosts are in a long step, for which the ranks of this host may wait.
     busy_elsewhere: bool = False
     #: what may be wrong with these ranks, but is not proven
-    suspicions_elsewhere: list[str] = []
+    suspicions_elsewhere: list[Suspicion] = []
     #: seconds until the next start, while the group is down
     retry_in: float = 0.0
     #: how this epoch was started, and how many seconds it took to become ready; None until then
     formed: GroupFormed | None = None
     formed_s: float = 0.0
+    #: how the group has returned to service; None after a supervisor's first start
+    recovery: Recovery | None = None
+    #: for how many more seconds the ranks are worn after their reset
+    worn_s: float = 0.0
     next_epoch: NextState = "none"
     #: the epoch of the warm standby, once its processes are ready
     next_number: int | None = None

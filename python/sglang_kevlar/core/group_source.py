@@ -248,7 +248,7 @@ class GroupSource:
                 "state": g.shown,
                 "epoch": g.epoch,
                 "pids": processes({}),
-                "cause": g.lifecycle.cause or "; ".join(g.lifecycle.suspicions),
+                "cause": g.lifecycle.cause or g.lifecycle.why_suspect,
                 "weights_differ": g.weights_differ,
                 "slowdown": round(g.lifecycle.slowdown, 1) if g.lifecycle.is_slow else None,
                 "max_req_len": None if g.limits == UNLIMITED else g.limits.max_req_len,

@@ -14,14 +14,11 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from sglang_kevlar.core import recovery
-from sglang_kevlar.core.causes import encode_diagnosis
+from sglang_kevlar.core.causes import with_culprit
 from sglang_kevlar.core.evidence import FailureFacts, site_of
 from sglang_kevlar.core.failure_detection import SUPERVISOR, SUPERVISOR_TIMEOUT_S, EpochWatch, Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_messages import (
-    RECOVERY,
-    WORN_S,
     GroupFormed,
     GroupPhase,
     GroupReportMessage,
@@ -41,10 +38,12 @@ class GroupReady:
     lifecycle: GroupLifecycle
     #: SGLang's Scheduler.get_init_info of rank 0
     init_info: dict[str, object]
-    #: as in `GroupReportMessage`, like ``formed`` and ``formed_s``
+    #: as in `GroupReportMessage`, like the following fields
     shadow_endpoints: list[str] = field(default_factory=list)
     formed: GroupFormed | None = None
     formed_s: float = 0.0
+    recovery: Recovery | None = None
+    worn_s: float = 0.0
 
     @property
     def group(self) -> int:
@@ -53,22 +52,6 @@ class GroupReady:
     @property
     def epoch(self) -> int:
         return self.lifecycle.epoch
-
-    @property
-    def recovery(self) -> Recovery | None:
-        """None after a first start, and for an external worker or a group of another version."""
-        try:
-            return msgspec.convert(self.init_info.get(RECOVERY), Recovery)
-        except msgspec.ValidationError:
-            return None
-
-    @property
-    def worn_s(self) -> float:
-        """See `WORN_S`. The probation of an older version's group begins now."""
-        if isinstance(reported := self.init_info.get(WORN_S), int | float):
-            return reported
-        was_reset = self.recovery is not None and self.recovery.method == "reset"
-        return recovery.PROBATION_S if was_reset else 0.0
 
 
 class GroupLost(msgspec.Struct, frozen=True):
@@ -208,16 +191,18 @@ class GroupTable(Generic[G]):
     def _lose(self, g: G, loss: Loss, now: float, *, planned: bool = False, kill: bool = True) -> list[Event]:
         """``kill``: the group does not know yet that this epoch is over."""
         events: list[Event] = []
+        cause = loss.cause
         if g.lifecycle.is_ready:
             facts = self.examine(g.id, g.epoch, loss)
-            if facts.probation_s is None:  # the record is not the supervisor's, or that is of an older version
+            if facts.probation_s is None:  # the record is not the supervisor's
                 worn_s = g.lifecycle.worn_s(now)
                 facts = msgspec.structs.replace(facts, was_reset=worn_s > 0, probation_s=worn_s)
-            loss = msgspec.structs.replace(loss, cause=encode_diagnosis(facts.diagnosis, loss.cause))
+            if kill:  # otherwise the cause is the supervisor's, which names the culprit already
+                cause = with_culprit(facts.diagnosis, cause)
             certain_since = loss.since if loss.certain_since is None else loss.certain_since
             detect_s, certain_for_s = max(0.0, now - loss.since), max(0.0, now - certain_since)
-            events.append(GroupLost(g.id, g.epoch, loss.cause, loss.kind, detect_s, certain_for_s, facts))
-        g.lifecycle.end(loss.cause)
+            events.append(GroupLost(g.id, g.epoch, cause, loss.kind, detect_s, certain_for_s, facts))
+        g.lifecycle.end(cause)
         if kill:
             g.lifecycle.kill = KillGroupMessage(g.id, g.epoch, loss.cause, loss.kind, planned, site=loss.facts.site)
             events.append(g.lifecycle.kill)
@@ -232,7 +217,7 @@ class GroupTable(Generic[G]):
         lifecycle.reported_health = health
         if not lifecycle.suspicions:
             return [GroupTrusted(g.id, g.epoch)]
-        return [GroupSuspect(g.id, g.epoch, "; ".join(lifecycle.suspicions), lifecycle.held_up)]
+        return [GroupSuspect(g.id, g.epoch, lifecycle.why_suspect, lifecycle.held_up)]
 
 
 class Group(KnownGroup):
@@ -275,8 +260,15 @@ class GroupMembership(GroupTable[Group]):
         elif not g.lifecycle.is_over and gone:
             events += self._lose(g, Loss("exit", f"{', '.join(sorted(gone))} exited", now), now)
         elif g.lifecycle.state == "starting" and report.phase == "ready":
-            init_info = report.init_info or {}
-            ready = GroupReady(g.lifecycle, init_info, report.shadow_endpoints, report.formed, report.formed_s)
+            ready = GroupReady(
+                g.lifecycle,
+                report.init_info or {},
+                report.shadow_endpoints,
+                report.formed,
+                report.formed_s,
+                report.recovery,
+                report.worn_s,
+            )
             events.append(self._become_ready(ready, now))
         return events
 

@@ -105,7 +105,7 @@ def _compare(own: Hello, theirs: Hello) -> None:
     if theirs.launch == own.launch:
         raise OwnAddressError("it is this server")
     if theirs.version != own.version:
-        raise MismatchError(f"it has version {theirs.version} of the protocol, and this server {own.version}")
+        raise MismatchError(f"it has version {theirs.version} of the sibling protocol, and this server {own.version}")
     if theirs.key != own.key:
         raise MismatchError(f"its key differs: {own.key} here, {theirs.key} there")
 

@@ -1,7 +1,7 @@
 """The messages between a *borrower*, whose own replica may fail, and a *lender*, which runs its requests meanwhile.
 
-The borrower opens the link. Every server is both, over separate links. A receiver ignores fields that it does not know,
-so a new field needs a default and no new `SIBLING_VERSION`.
+The borrower opens the link. Every server is both, over separate links. Servers with different
+`SIBLING_VERSION`s are no siblings, and each serves alone. `Hello` is the same in every version.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from msgspec import Meta
 
 from sglang_kevlar.config.configuration import MAX_RANKS, Configuration, Short, Text
 
-SIBLING_VERSION = 1
+#: Raise it with the first change to a message, or to what it carries, after a release.
+SIBLING_VERSION = 2
 #: on the clients' port
 PATH = "/sibling"
 NONCE_BYTES = 16

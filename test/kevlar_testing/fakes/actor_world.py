@@ -21,6 +21,7 @@ from kevlar_testing.fakes.frontend_fakes import (
 from kevlar_testing.fakes.lifecycles import begin
 from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs, Paths
+from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, KV_SOURCE, REQUEST_PLACES
@@ -141,10 +142,10 @@ class World(ResponseSink):
         self.killed.append((group, epoch, cause))
         self.known[group].lifecycle.end(cause)
 
-    def suspect(self, group: int, why: str = "why") -> None:
+    def suspect(self, group: int, suspicion: Suspicion | None = None) -> None:
         lifecycle = self.known[group].lifecycle
-        lifecycle.watch.adopt((why,))
-        self.actor.on_event(GroupSuspect(group, lifecycle.epoch, why, lifecycle.held_up))
+        lifecycle.watch.adopt([suspicion or Suspicion("why")])
+        self.actor.on_event(GroupSuspect(group, lifecycle.epoch, lifecycle.why_suspect, lifecycle.held_up))
 
     def trust(self, group: int) -> None:
         lifecycle = self.known[group].lifecycle

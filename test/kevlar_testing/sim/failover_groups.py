@@ -16,6 +16,7 @@ from kevlar_testing.fakes.frontend_fakes import (
     tokens_of,
 )
 from kevlar_testing.sim.failover_weights import Roll, Rolled
+from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, REQUEST_PLACES, GroupReportMessage, ProcessRef
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupSuspect, GroupTrusted
@@ -171,7 +172,7 @@ class SimGroup:
         change = self.suspect != bool(self.hung) and chance(0.5)
         if self.phase == "ready" and (change or should_inject("false suspicion", 0.01)):
             self.suspect = not self.suspect
-            self.sim.membership.groups[self.id].lifecycle.watch.suspicions = ("sim",) if self.suspect else ()
+            self.sim.membership.groups[self.id].lifecycle.watch.adopt([Suspicion("sim")] if self.suspect else [])
             event = GroupSuspect(self.id, self.epoch, "sim") if self.suspect else GroupTrusted(self.id, self.epoch)
             self.sim.dispatch([event])
 

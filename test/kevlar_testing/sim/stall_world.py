@@ -21,6 +21,7 @@ from kevlar_testing.sim.load_world import LoadWorld
 from sglang_cpu.pacing import Pace
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, Loss
 from sglang_kevlar.core.heartbeat import Heartbeat, Observation, Phase
 from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership
@@ -149,7 +150,7 @@ class HangingScheduler(Scheduler):
             self._probe = (self._probe or "sent") if watch.needs_probe else ""
             lifecycle.watch.quiet.note(watch.quiet_s, now)
             lifecycle.watch.stall = watch.stall
-            lifecycle.watch.suspicions = ("stalled",) * lifecycle.is_stalled
+            lifecycle.watch.suspicions = (Suspicion("stalled"),) if lifecycle.is_stalled else ()
             world.report(world.table._suspicion_event(lifecycle.known))
             if watch.quiet_s >= world.actor.dispatcher.args.hang_timeout:  # the verdict of `WorkerSilence`
                 loss = Loss("hang", "silent", now - watch.quiet_s, now - watch.quiet_s + MAX_POLL_GAP_S)

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 
 from kevlar_testing.fakes.cluster_world import READY, SAME
 from sglang_kevlar.cluster.protocol import (
-    PEER_VERSION,
     BeatMessage,
     FromGroup,
     Identity,
@@ -102,14 +101,12 @@ def join_as(kind: Any, **changes: Any) -> JoinMessage:
     return msgspec.structs.replace(join(**changes), identity=Identity(kind=kind, name="g", host="h", instance="i"))
 
 
-def test_the_peer_protocol_and_not_the_release_decides_whether_frontends_are_peers() -> None:
+def test_the_flags_and_not_the_release_decide_whether_frontends_are_peers() -> None:
     newer = msgspec.structs.replace(SAME, version="9.9.0")
     sessions = Sessions("f", newer, LEASE, identity=Identity(name="f", host="h", instance="j"))
-    refused = refusal(sessions.on_message(b"A", join_as("frontend", version="9.9.0"), 0.0))
-    assert PEER_VERSION in refused.reason and "9.9.0" in refused.reason
-    other_dtype = join_as("frontend", version=PEER_VERSION, dtype="bfloat16")
+    other_dtype = join_as("frontend", dtype="bfloat16")
     assert "dtype" in refusal(sessions.on_message(b"A", other_dtype, 0.0)).reason
-    assert of(Joined, sessions.on_message(b"A", join_as("frontend", version=PEER_VERSION), 0.0))
+    assert of(Joined, sessions.on_message(b"A", join_as("frontend"), 0.0))
 
 
 def test_node_of_another_version_is_refused() -> None:

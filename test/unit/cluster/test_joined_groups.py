@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
+import pytest
 
-from sglang_kevlar.cluster.protocol import GroupState, Identity
+from sglang_kevlar.cluster.protocol import GroupState, Identity, StateMessage, decode, encode, from_group
 from sglang_kevlar.cluster.sessions.table import FORGET_AFTER_S, JoinedGroups
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.causes import Symptom
-from sglang_kevlar.core.group_messages import HANG_REPORT, QUIET_S, KillGroupMessage
+from sglang_kevlar.core.causes import Suspicion, Symptom
+from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
+from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted, HangReported
 from sglang_kevlar.core.stall import QuietTime
@@ -85,12 +86,31 @@ def test_silence_and_suspicions_deprioritize_a_group_without_losing_it() -> None
     t = table()
     t.joined("s1", identity(), state(), 0.0)
     assert kinds(t.on_silence("s1", True)) == [GroupSuspect] and t.groups[2].shown == "suspect"
-    assert t.on_state("s1", state(suspicions=["rank0 stopped"]), 1.0) == [], "it was suspect before"
-    (held_up,) = t.on_state("s1", state(suspicions=["rank0 stopped", f"rank0 {Symptom.HELD_UP.value}"]), 1.0)
+    stopped = Suspicion("rank0 stopped")
+    assert t.on_state("s1", state(suspicions=[stopped]), 1.0) == [], "it was suspect before"
+    (held_up,) = t.on_state("s1", state(suspicions=[stopped, Symptom.HELD_UP.of("rank0")]), 1.0)
     assert isinstance(held_up, GroupSuspect) and held_up.held_up, "its requests should move"
     assert t.on_silence("s1", False) == []
     assert kinds(t.on_state("s1", state(), 2.0)) == [GroupTrusted]
     assert t.on_silence("gone", True) == []
+
+
+@pytest.mark.parametrize("symptom", [None, *Symptom])
+def test_the_symptom_and_not_the_text_of_a_suspicion_counts(symptom: Symptom | None) -> None:
+    suspicion = Suspicion(Symptom.EXITING.of("a notice says that it").text, symptom)
+    sent = encode(StateMessage(session="s1", number=0, state=state(suspicions=[suspicion])))
+    t = table()
+    t.joined("s1", identity(), decode(from_group, sent).state, 0.0)
+    assert t.groups[2].lifecycle.watch.symptoms == {symptom} - {None}
+
+
+def test_the_record_of_a_failure_arrives_whole_and_its_cause_unchanged() -> None:
+    facts = FailureFacts(exit_status=1, diagnosis=Diagnosis(Verdict.DEVICE), probation_s=0.0)
+    down = state(1, "down", kind="exit", cause="a GPU has failed: rank0 exited", failure=facts)
+    t = table()
+    t.joined("s1", identity(), state(), 0.0)
+    (lost,) = t.on_state("s1", decode(from_group, encode(StateMessage(session="s1", number=0, state=down))).state, 1.0)
+    assert (lost.facts, lost.cause) == (facts, down.cause)
 
 
 def test_a_group_is_known_to_be_quiet_before_it_stalls_and_shortly_after() -> None:
@@ -99,7 +119,7 @@ def test_a_group_is_known_to_be_quiet_before_it_stalls_and_shortly_after() -> No
     there.note(1.0, 1.0)
     assert there.reported_s(1.0) == 0, "an idle loop that sleeps would cause messages"
     there.note(2.1, 2.0)
-    assert t.on_state("s1", msgspec.structs.replace(state(), init_info={QUIET_S: there.reported_s(2.0)}), 2.0) == []
+    assert t.on_state("s1", state(quiet_s=there.reported_s(2.0)), 2.0) == []
     t.on_state("s1", state(), 2.5)
     assert [t.groups[2].lifecycle.watch.quiet.recent_s(now) for now in (3.0, 4.0)] == [2, 0]
 
@@ -139,10 +159,9 @@ def test_ids_of_long_departed_groups_are_reused(monkeypatch) -> None:
 
 def test_a_hang_report_is_passed_on_once_under_this_frontends_number_of_its_epoch() -> None:
     t, report = table(), HangReport(7, "summary", "text")
-    info = {HANG_REPORT: msgspec.to_builtins(report)}
     t.joined("s1", identity(), state(7), 0.0)
     t.on_state("s1", state(7, "down", kind="hang"), 1.0)
-    assert t.on_state("s1", state(8, "starting", init_info=info), 2.0) == [HangReported(2, 1, report)]
-    assert t.on_state("s1", state(8, "starting", init_info=info), 3.0) == []
-    assert t.on_state("s1", state(8, "starting", init_info={HANG_REPORT: "of another version"}), 4.0) == []
-    assert t.joined("s2", identity("b"), state(8, "starting", init_info=info), 5.0) == []
+    assert t.on_state("s1", state(8, "starting", hang_report=report), 2.0) == [HangReported(2, 1, report)]
+    assert t.on_state("s1", state(8, "starting", hang_report=report), 3.0) == []
+    assert t.on_state("s1", state(8, "starting"), 4.0) == []
+    assert t.joined("s2", identity("b"), state(8, "starting", hang_report=report), 5.0) == []

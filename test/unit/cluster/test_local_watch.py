@@ -72,7 +72,7 @@ def test_stopped_rank_is_reported_as_a_loss(rank: Rank) -> None:
 def test_rank_paused_by_a_debugger_gets_a_longer_deadline(rank: Rank) -> None:
     rank.page.forward(0)
     with stopped_by_a_debugger(rank.process.pid):
-        assert rank.poll(HELD_UP_EXTENSION_S) is None and rank.watch.held_up == [f"rank1 {Symptom.HELD_UP.value}"]
+        assert rank.poll(HELD_UP_EXTENSION_S) is None and rank.watch.held_up == [Symptom.HELD_UP.of("rank1")]
         loss = rank.poll(1000)
     assert loss is not None and loss.kind == "hang"
 

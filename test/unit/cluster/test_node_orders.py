@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from sglang_kevlar.cluster.multinode.coordination import RUNNING, Follower, Kill, Nodes, NotifyHeldUp, Order
 from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, MeetingMessage, decode, encode
 from sglang_kevlar.cluster.protocol import GroupState
+from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
 RENDEZVOUS = MeetingMessage(host="10.0.0.1", port=1)
@@ -51,13 +52,13 @@ def test_group_is_ready_when_every_node_is_ready_in_its_own_epoch_number() -> No
 def test_each_node_is_notified_once_of_a_paused_rank_on_another_node() -> None:
     nodes = joined(h1=state(0, "down"), h2=state(0, "down"))
     nodes.begin(RENDEZVOUS)
-    nodes.on_state(1, state(1, "ready", suspicions=["rank1 is held up"]))
-    assert nodes.suspicions == ["node 1 (h1): rank1 is held up"]
+    nodes.on_state(1, state(1, "ready", suspicions=[Symptom.HELD_UP.of("rank1")]))
+    assert nodes.suspicions == [Symptom.HELD_UP.of("node 1 (h1): rank1")]
     assert nodes.held_up(False) == [], "the other one does not serve yet"
     nodes.on_state(2, state(1, "ready"))
     assert nodes.held_up(False) == [NotifyHeldUp("s2", 1, True)]
     assert nodes.held_up(True) == [NotifyHeldUp("s1", 1, True)] and nodes.held_up(True) == []
-    nodes.on_state(1, state(1, "ready"))
+    nodes.on_state(1, state(1, "ready", suspicions=[Symptom.EXITING.of("it")]))
     assert nodes.held_up(False) == [NotifyHeldUp("s1", 1, False), NotifyHeldUp("s2", 1, False)]
     nodes.end("why")
     assert nodes.held_up(True) == []

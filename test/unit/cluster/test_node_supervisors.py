@@ -20,7 +20,7 @@ from kevlar_testing.processes import alive
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_FAILED_START, JoinArgs, KevlarArgs, LaunchPlan, NodeArgs, Paths
-from sglang_kevlar.core.causes import Symptom, decode_symptoms
+from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.group_messages import REPORT_INTERVAL_S, GroupReportMessage, KillGroupMessage
 from sglang_kevlar.core.heartbeat import Phase
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
@@ -242,7 +242,7 @@ def test_ranks_of_the_second_node_wait_for_a_rank_paused_by_a_debugger(group: Gr
         report = stays_ready(1.5)
         while traced and not report.suspicions_elsewhere:
             report = stays_ready(REPORT_INTERVAL_S)
-        assert report.suspicions_elsewhere == [f"node 1 (h1): rank1 {Symptom.HELD_UP.value}"] * traced
+        assert report.suspicions_elsewhere == [Symptom.HELD_UP.of("node 1 (h1): rank1")] * traced
         (second.run_dir / "step").touch()
         stays_ready(2 * HANG_TIMEOUT)
     down = group.report("down")
@@ -311,7 +311,7 @@ def test_second_node_asks_for_a_drain_and_leaves_when_its_ranks_are_idle(group: 
     second.signal(signal.SIGTERM)
     while not (report := group.report("")).suspicions_elsewhere:
         assert report.phase == "ready"
-    assert decode_symptoms(report.suspicions_elsewhere) == {Symptom.EXITING} and second.has("rank1")
+    assert {each.symptom for each in report.suspicions_elsewhere} == {Symptom.EXITING} and second.has("rank1")
     (second.run_dir / "drained").touch()
     assert group.report("down").kind == "left" and second.wait() == 0
 

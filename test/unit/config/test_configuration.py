@@ -1,12 +1,11 @@
-"""Which differences keep two launches from serving together, and what older versions see of the comparison."""
+"""Which differences keep two launches from serving together."""
 
 from __future__ import annotations
 
 import msgspec
 import pytest
 
-from kevlar_testing.fakes.cluster_world import READY, SAME
-from sglang_kevlar.cluster.protocol import GroupState, Identity, JoinMessage, decode, encode, from_group
+from kevlar_testing.fakes.cluster_world import SAME
 from sglang_kevlar.config.configuration import Configuration, Flags
 
 
@@ -34,20 +33,12 @@ def test_only_given_and_agreed_values_must_be_equal(frontend, group, differing) 
     assert [text.partition(":")[0] for text in frontend.differences(group)] == differing
 
 
-def test_every_resolved_value_counts_for_a_group_that_does_not_tell_its_given_flags() -> None:
-    older = msgspec.structs.replace(launch(attention_backend="fa4"), flags=None)
-    assert launch(attention_backend="fa3").differences(older) == ["attention_backend: 'fa3' here, 'fa4' there"]
+def test_every_resolved_value_counts_for_a_node() -> None:
+    node = msgspec.structs.replace(launch(attention_backend="fa4"), flags=None)
+    assert launch(attention_backend="fa3").differences(node) == ["attention_backend: 'fa3' here, 'fa4' there"]
 
 
 def test_tensors_are_copied_only_between_groups_with_the_same_kernels() -> None:
     first = launch(moe_runner_backend="triton", random_seed="1")
     assert first.tensor_format == launch(random_seed="2", moe_runner_backend="triton").tensor_format
     assert first.tensor_format != launch(moe_runner_backend="flashinfer_trtllm", random_seed="1").tensor_format
-
-
-@pytest.mark.parametrize("state", [READY, GroupState(epoch=1, phase="starting")])
-def test_a_join_carries_the_flags_without_a_field_that_older_frontends_would_reject(state: GroupState) -> None:
-    identity = Identity(name="g", host="h", instance="i")
-    join = JoinMessage(session="i-1", identity=identity, configuration=launch({"tp": "2"}), state=state)
-    assert decode(from_group, encode(join)) == join
-    assert "flags" not in msgspec.msgpack.decode(encode(join))["configuration"]

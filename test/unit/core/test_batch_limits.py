@@ -48,9 +48,9 @@ def test_a_limit_is_below_the_failed_batch_and_at_least_a_quarter_of_the_largest
 
 def test_the_flags_count_all_ranks_and_stages() -> None:
     limit = BatchSize(512, 8)
-    flags = BatchRules(64, 192, dp_ranks=4, stages=2).flags_for(limit)
+    flags = BatchRules(64, 192, 8192, dp_ranks=4, stages=2).flags_for(limit)
     assert flags == "--chunked-prefill-size 2048 --max-running-requests 64"
-    assert BatchRules(64, 192, is_chunked=False).flags_for(BatchSize(512)) == "--max-prefill-tokens 512"
+    assert BatchRules(64, 192, 8192, is_chunked=False).flags_for(BatchSize(512)) == "--max-prefill-tokens 512"
 
 
 class Replicas:

@@ -353,7 +353,7 @@ def test_stall_relief_moves_a_request_once_and_a_stall_that_ends_is_forgotten() 
         await w.ready(1, 2)
         for group in (0, 1):
             await advance(w, 1, "a")
-            w.suspect(group, Symptom.STALLED.value)
+            w.suspect(group, Symptom.STALLED.of("rank0"))
             await asyncio.sleep(1)
             assert w.attempt().group == 1
         w.trust(0)

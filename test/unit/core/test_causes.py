@@ -4,16 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.core.causes import (
-    ErrorKind,
-    Symptom,
-    decode_diagnosis,
-    decode_symptoms,
-    encode_diagnosis,
-    facts_of,
-    kind_of_error,
-)
-from sglang_kevlar.core.evidence import Diagnosis, Verdict
+from sglang_kevlar.core.causes import ErrorKind, facts_of, kind_of_error
 
 WATCHDOG = "[PG ID 2 PG GUID 3 Rank 1] Process group watchdog thread terminated with exception"
 
@@ -36,19 +27,6 @@ WATCHDOG = "[PG ID 2 PG GUID 3 Rank 1] Process group watchdog thread terminated 
 )
 def test_an_error_is_classified_by_its_message_but_not_by_a_text_that_it_quotes(error: str, kind: ErrorKind) -> None:
     assert kind_of_error(error) is kind
-
-
-def test_the_phrases_that_hosts_exchange_stay_as_they_are() -> None:
-    """Another wording needs another `CLUSTER_VERSION`."""
-    reported = ["node 1 (b): rank1 is held up by a debugger or a CPU limiter", "SIGTERM: the group is told to end"]
-    reported += ["detokenizer has stalled outside a forward pass"]
-    assert decode_symptoms([*reported, "rank0 has stalled in a forward pass", "rank0 stopped"]) == set(Symptom)
-    for diagnosis, cause in (
-        (Diagnosis(Verdict.FEATURE, "kv-audit"), "the feature kv-audit has failed: rank0 exited"),
-        (Diagnosis(Verdict.DEVICE), "a GPU has failed: rank0 exited"),
-    ):
-        assert encode_diagnosis(diagnosis, "rank0 exited") == encode_diagnosis(diagnosis, cause) == cause
-        assert decode_diagnosis(f"node 1 (b): {cause}") == diagnosis
 
 
 @pytest.mark.parametrize(("kind", "is_hardware"), [(RuntimeError, True), (ValueError, False)])

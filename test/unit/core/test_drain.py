@@ -98,7 +98,7 @@ def test_requests_migrate_off_a_group_paused_by_a_debugger_and_the_group_serves_
             world.submit(rid)
         await world.output(0, (world.wire("a"), [5], "x", None), (world.wire("fixed"), [5], "x", None))
         world.actor.dispatcher.in_flight["fixed"].entry.non_resumable_reason = "it has no way to"
-        world.suspect(0, f"rank0 {Symptom.HELD_UP.value}")
+        world.suspect(0, Symptom.HELD_UP.of("rank0"))
         await asyncio.sleep(10)
         assert _on(world, "a", 0) and _on(world, "fixed", 0), "no other group serves"
         await world.ready(1)
@@ -143,14 +143,14 @@ def test_leaving_group_serves_until_its_requests_migrate_or_finish() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
         w.submit("a")
-        w.suspect(0, f"the group {Symptom.EXITING.value}")
+        w.suspect(0, Symptom.EXITING.of("the group"))
         w.submit("b")
         await asyncio.sleep(20)
         assert w.requests(0) == [w.wire("a"), w.wire("b")] and not w.groups.gone
         await w.ready(1)
         await asyncio.sleep(2)
         assert w.requests(1) == [w.wire("a"), w.wire("b")] and w.groups.gone[0] == 0
-        w.suspect(1, f"the group {Symptom.EXITING.value}")
+        w.suspect(1, Symptom.EXITING.of("the group"))
         w.lose(0, kind="left")
         for rid in "ab":
             await w.output(1, (w.wire(rid), [1], "x", {"type": "length"}))
@@ -210,7 +210,7 @@ def test_a_drain_with_time_left_takes_no_stream_to_a_group_that_cannot_run_it(ta
         if then == "capacity":
             await world.output(1, (world.wire("b"), [6], "y", LENGTH))
         elif then == "replica exits":
-            world.suspect(0, f"the group {Symptom.EXITING.value}")
+            world.suspect(0, Symptom.EXITING.of("the group"))
         else:
             await asyncio.sleep(MAX_WAIT_FOR_CAPACITY_S / 2)
         await asyncio.sleep(2 * RETRY_INTERVAL_S)

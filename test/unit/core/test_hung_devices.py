@@ -76,7 +76,9 @@ def test_each_phase_but_a_control_request_can_stall(monkeypatch, beats, stalled_
         watch.on_report()
         now += 0.1
         assert watch.observe(seen, now) is None
-    assert (round(now), watch.suspicions) == ((stalled_s, (suspicion,)) if stalled_s else (29, ()))
+    assert (round(now), [each.text for each in watch.suspicions]) == (
+        (stalled_s, [suspicion]) if stalled_s else (29, [])
+    )
 
 
 def run(times: PassTimes, kind: str | None, tokens: int, seconds: float) -> float:

@@ -14,10 +14,10 @@ from sglang_kevlar.core.failure_detection import (
     SUSPECT_POLL_INTERVAL_S,
 )
 from sglang_kevlar.core.group_lifecycle import KnownGroup
-from sglang_kevlar.core.group_messages import RECOVERY, WORN_S, GroupReportMessage, KillGroupMessage, ProcessRef
+from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
 from sglang_kevlar.core.membership import GroupLost, GroupMembership, GroupReady, GroupSuspect, GroupTable, GroupTrusted
-from sglang_kevlar.core.recovery import PROBATION_S
+from sglang_kevlar.core.recovery import Recovery
 
 pytestmark = pytest.mark.gate
 
@@ -226,7 +226,7 @@ def test_process_paused_by_a_debugger_is_suspect_but_not_lost():
     beats = {name: watcher.beat(Phase.FORWARD) for name in ("rank0", "rank1")}  # rank 1 waits for rank 0
     assert watcher.watch(HELD_UP_EXTENSION_S, beats=beats, traced=["rank0"]) is None
     (suspect,) = watcher.events
-    assert suspect.held_up and suspect.why == f"rank0 {Symptom.HELD_UP.value}"
+    assert suspect.held_up and suspect.why == Symptom.HELD_UP.of("rank0").text
     assert watcher.watch(3.0) is None  # the debugger has detached, and the rank runs again
     assert watcher.events[1:] == [GroupTrusted(0, 1)] and watcher.membership.groups[0].lifecycle.is_ready
 
@@ -234,7 +234,7 @@ def test_process_paused_by_a_debugger_is_suspect_but_not_lost():
 def test_rank_may_wait_for_a_paused_rank_on_another_node():
     watcher = Watcher(ready())
     beats = {"rank0": watcher.beat(Phase.FORWARD)}
-    there = {"suspicions_elsewhere": [f"node 1: rank1 {Symptom.HELD_UP.value}"]}
+    there = {"suspicions_elsewhere": [Symptom.HELD_UP.of("node 1: rank1")]}
     watcher.membership.on_report(report(1, "ready", **there), watcher.now)
     assert watcher.watch(HELD_UP_EXTENSION_S, report_too=False, beats=beats) is None
     assert next(e.held_up for e in watcher.events if isinstance(e, GroupSuspect))
@@ -503,13 +503,9 @@ def test_errors_of_requests_with_a_common_fingerprint_count_once():
     assert lost(membership.on_internal_error(0, 1, 105, frozenset(("third", "another")))).kind == "errors"
 
 
-@pytest.mark.parametrize(
-    ("told", "worn_s"),
-    [({WORN_S: 100.0}, 40.0), ({WORN_S: 0.0}, 0.0), ({}, PROBATION_S - 60)],
-    ids=["a recent reset", "an old reset", "an older version"],
-)
+@pytest.mark.parametrize(("told", "worn_s"), [(100.0, 40.0), (0.0, 0.0)], ids=["a recent reset", "an old reset"])
 def test_a_new_frontend_continues_the_probation_that_the_supervisor_reports(told, worn_s: float) -> None:
     membership = GroupMembership(ARGS)
-    membership.on_report(report(2, "ready", init_info={RECOVERY: {"method": "reset"}, **told}), 100.0)
+    membership.on_report(report(2, "ready", recovery=Recovery("reset"), worn_s=told), 100.0)
     lost, _ = membership.on_process_exit(0, 2, "rank0", 160.0)
     assert (lost.facts.probation_s, lost.facts.is_worn) == (worn_s, bool(worn_s))

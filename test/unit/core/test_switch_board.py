@@ -6,7 +6,6 @@ import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.blame import Judge
-from sglang_kevlar.core.causes import decode_diagnosis, encode_diagnosis
 from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Incident, Verdict
 from sglang_kevlar.core.feature_switches import (
     PENDING,
@@ -19,13 +18,14 @@ from sglang_kevlar.core.feature_switches import (
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.runtime.switch_files import SwitchFiles
 
-CRASH = encode_diagnosis(Diagnosis(Verdict.FEATURE, "kv-promotion"), "rank0 exited")
+CRASH = Diagnosis(Verdict.FEATURE, "kv-promotion")
 
 
-def lose(board: SwitchBoard, group: int, cause: str, served_s: float = 1.0, verdict: Verdict = Verdict.OPEN) -> None:
-    diagnosis = decode_diagnosis(cause)
+def lose(
+    board: SwitchBoard, group: int, diagnosis: Diagnosis | None, served_s: float = 1.0, verdict: Verdict = Verdict.OPEN
+) -> None:
     incident = Incident(group, 1, diagnosis.verdict if diagnosis else verdict, FailureFacts(diagnosis=diagnosis))
-    board.on_lost(incident, cause, served_s)
+    board.on_lost(incident, "rank0 exited", served_s)
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def test_a_second_group_confirms_a_crash_for_all_groups_and_for_later_ones(board
     for _ in range(2):
         lose(board, 0, CRASH)
     assert board.take_orders(2) == {}
-    lose(board, 1, f"node 1 (b): {CRASH}")
+    lose(board, 1, CRASH)
     board.on_ready(3, {}, had_crashed=False)
     assert [board.take_orders(group)["kv-promotion"].cause for group in (2, 3)] == ["other groups"] * 2
 
@@ -55,24 +55,20 @@ def test_a_feature_that_is_enabled_while_its_groups_are_down_is_not_confirmed_ag
     assert [board.take_orders(group) for group in range(3)] == [{"kv-promotion": PENDING}] * 3
 
 
-def test_a_clients_text_in_an_error_blames_no_feature():
-    assert decode_diagnosis(f"rank0 exited: ValueError: {CRASH}") is None
-
-
 @pytest.mark.parametrize(
-    ("cause", "served_s", "verdict", "by_itself", "expected"),
+    ("diagnosis", "served_s", "verdict", "by_itself", "expected"),
     [
-        ("rank0 exited", 1.0, Verdict.OPEN, True, True),
-        ("rank0 exited", 1.0, Verdict.OPEN, False, False),
-        ("rank0 exited", 1.0, Verdict.REQUEST, True, False),
-        ("rank0 exited", UNRELATED_AFTER_S + 1, Verdict.OPEN, True, False),
-        ("a GPU has failed: rank0 exited", 1.0, Verdict.OPEN, True, False),
+        (None, 1.0, Verdict.OPEN, True, True),
+        (None, 1.0, Verdict.OPEN, False, False),
+        (None, 1.0, Verdict.REQUEST, True, False),
+        (None, UNRELATED_AFTER_S + 1, Verdict.OPEN, True, False),
+        (Diagnosis(Verdict.DEVICE), 1.0, Verdict.OPEN, True, False),
         (CRASH, 1.0, Verdict.OPEN, True, False),
     ],
 )
-def test_only_repeated_unexplained_crashes_lead_to_safe_mode(board, cause, served_s, verdict, by_itself, expected):
+def test_only_repeated_unexplained_crashes_lead_to_safe_mode(board, diagnosis, served_s, verdict, by_itself, expected):
     for _ in range(10 * SAFE_MODE_CRASHES):
-        lose(board, 0, cause, served_s, verdict)
+        lose(board, 0, diagnosis, served_s, verdict)
         board.on_ready(0, {}, had_crashed=by_itself)
     assert board.needs_safe_mode(0) == expected
 

@@ -138,7 +138,7 @@ def test_paused_worker_is_not_declared_hung_until_the_hold_timeout(tmp_path, mon
         await world.serving(1)
         lifecycle = world.groups.plain.table.groups[0].lifecycle
         servers[0].paused = True
-        await world.until(lambda: any("is paused" in why for why in lifecycle.suspicions))
+        await world.until(lambda: "is paused" in lifecycle.why_suspect)
         client = world.ask("r", [1])
         if hold_timeout < 600:
             await world.until(lambda: lifecycle.is_over)

@@ -34,8 +34,8 @@ def known(ours: Fleet) -> Any:
     return ours.failover.worker_groups.known(0)
 
 
-def suspicions(ours: Fleet) -> tuple[str, ...]:
-    return known(ours).lifecycle.suspicions
+def suspicions(ours: Fleet) -> str:
+    return known(ours).lifecycle.why_suspect
 
 
 def end_epoch(ours: Fleet) -> None:
@@ -51,7 +51,7 @@ async def test_weight_update_is_probed_only_when_the_worker_is_ready_again(fleet
         worker = ours.workers[0]
         worker.ends = True
         worker.update_weights("/models/new", "v2")
-        await eventually(lambda: worker.late_probes or "shutting down or warming up" in str(suspicions(ours)))
+        await eventually(lambda: worker.late_probes or "shutting down or warming up" in suspicions(ours))
         await eventually(lambda: ours.serving == [1])
         assert not worker.late_probes
         worker.ends = False  # it was a warmup

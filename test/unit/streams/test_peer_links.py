@@ -16,7 +16,7 @@ from kevlar_testing.fakes.peer_messages import opened, yielded
 from kevlar_testing.ports import free_port
 from sglang_kevlar.cluster import lookup
 from sglang_kevlar.cluster.dialler import Dialler
-from sglang_kevlar.cluster.protocol import PEER_VERSION, Identity
+from sglang_kevlar.cluster.protocol import Identity
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import Ended
 from sglang_kevlar.streams.peers import links as links_module
@@ -149,8 +149,7 @@ def test_peer_that_dials_in_the_wrong_direction_is_rejected():
         a.link({"a": a.address, "b": "127.0.0.1:1"})
         heard = EventRecorder()
         identity = Identity(kind="frontend", name="b", host="h", instance="b1", url="http://b")
-        as_peer = msgspec.structs.replace(SAME, version=PEER_VERSION)
-        dialler = Dialler(a.address, KEY, GroupSession(identity, as_peer, READY, time.monotonic()), heard)
+        dialler = Dialler(a.address, KEY, GroupSession(identity, SAME, READY, time.monotonic()), heard)
         dialler.start()
         try:
             await eventually(lambda: heard.of(Ended))

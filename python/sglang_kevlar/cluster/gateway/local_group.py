@@ -17,15 +17,7 @@ from sglang_kevlar.cluster.protocol import GroupState
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.evidence import FailureFacts
-from sglang_kevlar.core.group_messages import (
-    FAILURE_FACTS,
-    HANG_REPORT,
-    KV_SOURCE,
-    QUIET_S,
-    WORN_S,
-    GroupPhase,
-    LossKind,
-)
+from sglang_kevlar.core.group_messages import KV_SOURCE, GroupPhase, LossKind
 from sglang_kevlar.core.group_source import ChannelFullError
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady, HangReported
 from sglang_kevlar.kv.replication.status import ShadowReader
@@ -101,21 +93,18 @@ class LocalGroup:
         load = self._channel.load() if ready and self._channel is not None else None
         join = self._plan.join
         assert join is not None
-        info = None
-        if ready:
-            info = {**ready.init_info, WORN_S: math.ceil(lifecycle.worn_s(clock.monotonic()))}
-            if quiet_s := lifecycle.watch.quiet.reported_s(clock.monotonic()):
-                info[QUIET_S] = quiet_s
-        elif phase == "down":
-            info = {FAILURE_FACTS: msgspec.to_builtins(self._facts)}
-        if known.hang_report is not None:
-            info = {**(info or {}), HANG_REPORT: msgspec.to_builtins(known.hang_report)}
+        now = clock.monotonic()
         return GroupState(
             epoch=lifecycle.epoch,
             phase=phase,
-            init_info=info,
+            init_info=ready.init_info if ready else None,
             cause="" if ready else lifecycle.cause,
             kind=self._kind if phase == "down" else None,
+            failure=self._facts if phase == "down" else None,
+            hang_report=known.hang_report,
+            recovery=ready.recovery if ready else None,
+            worn_s=math.ceil(lifecycle.worn_s(now)) if ready else 0,
+            quiet_s=lifecycle.watch.quiet.reported_s(now) if ready else 0,
             suspicions=list(lifecycle.suspicions),
             pids={"launcher": os.getppid(), "gateway": os.getpid(), **self._monitor.pids(GROUP)},
             role="standby" if join.standby else "active",

@@ -7,6 +7,7 @@ rejoined the frontends.
 
 from __future__ import annotations
 
+from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.runtime.processes.process import die_with_parent, end_process
 
 if __name__ == "__main__":
@@ -82,7 +83,7 @@ async def serve(plan: LaunchPlan, paths: Paths, status: StatusWriter) -> None:
         if leaving.is_set():
             return
         if notice is None or notice.seconds is None or not notice.is_imminent:
-            shared.doubt(None if notice is None else notice.why)
+            shared.doubt(None if notice is None else Suspicion(notice.why))
         else:
             seconds, why = max(0.0, notice.seconds - LEAVE_MARGIN_S), notice.why
             leaving.set()

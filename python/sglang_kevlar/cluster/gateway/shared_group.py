@@ -36,7 +36,7 @@ from sglang_kevlar.config.keys import ClusterKey
 from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.causes import Symptom
+from sglang_kevlar.core.causes import Suspicion, Symptom
 from sglang_kevlar.core.group_messages import KEPT_CHANGES, WEIGHTS_NAME
 from sglang_kevlar.core.weights_name import PRELOADED
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
@@ -71,14 +71,12 @@ class SharedGroup:
         self._awaiting_reply: defaultdict[type, deque[int]] = defaultdict(deque)
         #: names of the frontends with a session
         self._joined: dict[int, str] = {}
-        #: the frontends with a session that get the group's queue reports
-        self._queue_readers: set[int] = set()
         self._was_joined = False
         self._began = clock.monotonic()
         #: whether the group exits once no frontend needs it
         self._leaving = False
         #: reasons why the group may exit soon, in addition to the suspicions about its processes
-        self._doubts: list[str] = []
+        self._doubts: list[Suspicion] = []
         #: name of the frontend whose changes are in effect; None if there are none
         self._changed_by: str | None = None
         #: number of the frontend that last sent a request that only the primary may send; it gets the reply
@@ -138,9 +136,9 @@ class SharedGroup:
         waited = clock.monotonic() - self._began > REFUSED_GRACE_S
         return len(self.refused) > 0 and not self._was_joined and waited
 
-    def doubt(self, why: str | None) -> None:
+    def doubt(self, suspicion: Suspicion | None) -> None:
         """Make the frontends prefer other groups, for this reason. None withdraws the reason."""
-        self._doubts = [] if why is None else [why]
+        self._doubts = [] if suspicion is None else [suspicion]
         self._on_change()
 
     def leave(self, why: str) -> None:
@@ -209,8 +207,6 @@ class SharedGroup:
             for other in [other for other, name in self._joined.items() if name == event.frontend]:
                 self._diallers[other].leave("it has another address, too")
             self._joined[number] = event.frontend
-            if event.reads_queue_reports:
-                self._queue_readers.add(number)
             self.refused.pop(self._diallers[number].address, None)
             self._was_joined = True
             self._on_change()
@@ -219,7 +215,6 @@ class SharedGroup:
                 "the session with %s ended: %s: %s", self._diallers[number].address, event.kind, event.reason
             )
             self._joined.pop(number, None)
-            self._queue_readers.discard(number)
             if self._leaving:
                 self._diallers[number].leave("the group shuts down")
             self._forget(number)
@@ -305,7 +300,7 @@ class SharedGroup:
             if owner is not None:
                 self._send(owner, epoch, message)
         elif isinstance(message, QueueReportOutput):
-            for number in list(self._queue_readers):
+            for number in list(self._joined):
                 self._send(number, epoch, message)
         elif (read := wire.expected_reply_type(message)) is not None:
             awaiting = self._awaiting_reply[read]

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from sglang_kevlar.cluster.multinode.protocol import MeetingMessage
 from sglang_kevlar.cluster.protocol import GroupState
+from sglang_kevlar.core.causes import Suspicion, Symptom
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 
@@ -62,6 +63,10 @@ class _Node:
         #: why the node is absent
         self.reason = "it has not joined"
 
+    @property
+    def is_held_up(self) -> bool:
+        return self.state is not None and any(each.symptom is Symptom.HELD_UP for each in self.state.suspicions)
+
 
 class Nodes:
     """What the first node knows of the others. The caller carries out the effects in their order."""
@@ -87,13 +92,13 @@ class Nodes:
         return any(node.state is not None and node.state.busy for node in self._nodes.values())
 
     @property
-    def suspicions(self) -> list[str]:
+    def suspicions(self) -> list[Suspicion]:
         """What may be wrong with ranks of other nodes, but is not proven."""
         return [
-            f"node {rank} ({node.host}): {why}"
+            Suspicion(f"node {rank} ({node.host}): {each.text}", each.symptom)
             for rank, node in self._nodes.items()
             if node.state is not None
-            for why in node.state.suspicions
+            for each in node.state.suspicions
         ]
 
     def held_up(self, here: bool) -> list[Effect]:
@@ -102,8 +107,7 @@ class Nodes:
         for node in self._nodes.values():
             if node.session is None or node.state is None or node.state.epoch != node.wanted:
                 continue
-            others = (other.state for other in self._nodes.values() if other is not node)
-            held_up = here or any(state is not None and state.suspicions for state in others)
+            held_up = here or any(other.is_held_up for other in self._nodes.values() if other is not node)
             if node.state.phase == "ready" and held_up is not node.knows_held_up:
                 node.knows_held_up = held_up
                 effects.append(NotifyHeldUp(node.session, node.state.epoch, held_up))
@@ -151,7 +155,9 @@ class Nodes:
         cause = state.cause if state.phase not in RUNNING else f"it advanced to epoch {state.epoch} by itself"
         left = state.phase == "stopped"
         kind: LossKind = "left" if left else state.kind or "exit"
-        lost = replace(_lost(rank, node, cause, kind, passing=left), facts=state.failure_facts())
+        lost = _lost(rank, node, cause, kind, passing=left)
+        if state.failure is not None:
+            lost = replace(lost, facts=state.failure, names_culprit=state.failure.diagnosis is not None)
         if left and node.session is not None:
             # The node waits for this order before it kills its ranks, so no other rank sees them exit before the cause
             # is known.

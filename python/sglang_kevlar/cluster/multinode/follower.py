@@ -30,8 +30,8 @@ from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, N
 from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.causes import Symptom
-from sglang_kevlar.core.group_messages import FAILURE_FACTS, GroupReportMessage
+from sglang_kevlar.core.causes import Suspicion, Symptom
+from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.kv.replication.status import ShadowReader
 from sglang_kevlar.runtime.monitor.heartbeat import loop_heartbeat
 from sglang_kevlar.runtime.processes.shutdown import Stage
@@ -197,11 +197,12 @@ class Follower(NodeSupervisor):
         hang = HangState(has_verdict=self._hang is not None, number=order.number, snapshots=named)
         self._unsent = replace(self._unsent, init_info={HANG_STATE: msgspec.to_builtins(hang)})
 
-    def _local_status(self) -> tuple[bool, list[str]]:
+    def _local_status(self) -> tuple[bool, list[Suspicion]]:
         """Whether a rank here is in a long step, and the suspicions about this node."""
         if self._local is None or self.phase != "ready":
             return False, []
-        return self._local.busy, self._local.held_up + [Symptom.EXITING.of("it")] * self._is_draining
+        exiting = [Symptom.EXITING.of("it")] if self._is_draining else []
+        return self._local.busy, self._local.held_up + exiting
 
     def _serves_drain(self, waited_s: float) -> bool:
         """This host has no gateway that could say when the group's requests have ended or migrated."""
@@ -235,9 +236,7 @@ class Follower(NodeSupervisor):
         ranks = self._shadows.by_rank(self._group, report.epoch) if report.phase == "ready" else {}
         busy, suspicions = self._local_status()
         info: dict[str, object] | None = None
-        if report.phase == "down":
-            info = {FAILURE_FACTS: msgspec.to_builtins(self._facts)}
-        elif self._hang is not None:
+        if self._hang is not None:
             info = {HANG_STATE: msgspec.to_builtins(HangState(has_verdict=True))}
         self._unsent = GroupState(
             epoch=report.epoch,
@@ -245,6 +244,7 @@ class Follower(NodeSupervisor):
             init_info=info,
             cause=report.cause,
             kind=report.kind,
+            failure=self._facts if report.phase == "down" else None,
             pids={member.name: member.pid for member in report.members},
             shadow=list(ranks.values()),
             shadow_ranks=list(ranks),

@@ -12,7 +12,7 @@ from typing import Any
 from sglang_kevlar.cluster.multinode.protocol import MeetingMessage
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.causes import Symptom
+from sglang_kevlar.core.causes import Suspicion, Symptom
 from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S, EpochWatch, Loss, is_in_long_phase
 from sglang_kevlar.core.group_messages import ProcessRef
 from sglang_kevlar.core.heartbeat import Phase
@@ -47,7 +47,7 @@ class LocalWatch:
         self.computed_at = -math.inf
 
     @property
-    def held_up(self) -> list[str]:
+    def held_up(self) -> list[Suspicion]:
         """A suspicion for each rank here that a debugger or a CPU limiter holds up."""
         return self._evidence.held_up
 

@@ -16,10 +16,8 @@ from typing import Literal
 import msgspec
 
 from sglang_kevlar.cluster.protocol import (
-    CLUSTER_VERSION,
     COMMITS,
     GROUPS,
-    PEER_VERSION,
     UPSTREAM,
     AskMessage,
     AskWeightsMessage,
@@ -50,6 +48,8 @@ from sglang_kevlar.config.configuration import Configuration
 MAX_GROUPS = 256
 #: How long a group waits after a refusal that may be temporary.
 JOIN_RETRY_S = 2.0
+#: The session name in a reply to a peer whose session is unknown.
+_NO_SESSION = "none"
 
 
 class FrontendSession:
@@ -173,6 +173,9 @@ class Sessions:
     def session(self, session: str) -> FrontendSession | None:
         return self._by_session.get(session)
 
+    def has_joined(self, sender: bytes) -> bool:
+        return sender in self._by_sender
+
     def on_message(self, sender: bytes, message: FromGroup, now: float) -> list[Effect]:
         peer = self._by_sender.get(sender)
         if peer is not None:
@@ -191,19 +194,13 @@ class Sessions:
             return [HangUp(sender)]
         return [Send(sender, OverMessage(session=message.session, reason="there is no such session")), HangUp(sender)]
 
-    def on_bad_frame(self, sender: bytes, problem: str, session: str, version: int | None, now: float) -> list[Effect]:
-        """Handle an undecodable frame.
-
-        For a join in another protocol version, ``session`` and ``version`` come from that join. For other frames
-        ``version`` is None, and ``session`` only labels the reply.
-        """
+    def on_bad_frame(self, sender: bytes, problem: str, now: float) -> list[Effect]:
+        """Handle an undecodable frame."""
+        reason = f"not a message of this protocol: {problem}"
         peer = self._by_sender.get(sender)
         if peer is not None:
-            return self._drop_if_ended(peer, peer.end("protocol", f"not a message of this protocol: {problem}", now))
-        if version is not None and version != CLUSTER_VERSION:
-            return _refused(sender, session, _version_mismatch(version), None)
-        return [Send(sender, OverMessage(session=session, reason=clip(f"not a message of this protocol: {problem}"))),
-                HangUp(sender)]  # fmt: skip
+            return self._drop_if_ended(peer, peer.end("protocol", reason, now))
+        return [Send(sender, OverMessage(session=_NO_SESSION, reason=clip(reason))), HangUp(sender)]
 
     def on_closed(self, sender: bytes, reason: str, now: float) -> list[Effect]:
         """The connection has closed."""
@@ -240,8 +237,6 @@ class Sessions:
         return [effect for peer in self for effect in self._drop_if_ended(peer, peer.leave(reason, now))]
 
     def _reply_with_setup(self, sender: bytes, ask: AskMessage) -> list[Effect]:
-        if ask.version != CLUSTER_VERSION:
-            return _refused(sender, ask.session, _version_mismatch(ask.version), None)
         if self.closed is not None:
             return _refused(sender, ask.session, *self.closed)
         if self.setup is None:
@@ -260,8 +255,6 @@ class Sessions:
             return refuse("this frontend has no --peers, or does not serve yet", JOIN_RETRY_S)
         if identity.kind not in ("frontend", self.takes):
             return refuse(f"only a {self.takes} can join here, not a {identity.kind}", None)
-        if join.version != CLUSTER_VERSION:
-            return refuse(_version_mismatch(join.version), None)
         if self.closed is not None:
             return refuse(*self.closed)
         if differences := self._differences(join):
@@ -283,20 +276,11 @@ class Sessions:
             return effects + refuse(f"the limit of {MAX_GROUPS} groups is reached", JOIN_RETRY_S)
         peer = FrontendSession(sender, join, self.lease, now)
         self._by_sender[sender] = self._by_session[join.session] = self._by_name[name] = peer
-        welcome = WelcomeMessage(
-            session=join.session,
-            frontend=self.frontend,
-            lease=self.lease,
-            identity=self.identity,
-            # A group without `Configuration.flags` is of an older version, which rejects this field.
-            reads_queue_reports=join.configuration.flags is not None,
-        )
+        welcome = WelcomeMessage(session=join.session, frontend=self.frontend, lease=self.lease, identity=self.identity)
         return [*effects, Send(sender, welcome), Joined(join.session, identity, join.state, join.configuration.version)]
 
     def _differences(self, join: JoinMessage) -> list[str]:
         there = join.configuration
-        if join.identity.kind == "frontend" and there.version != PEER_VERSION:
-            return [f"the protocol between peers: that of {PEER_VERSION} here, that of {there.version} there"]
         # Only the nodes of a group need the same version of SGLang-Kevlar, because they compute together.
         if join.identity.kind != "node":
             there = msgspec.structs.replace(there, version=self.configuration.version)
@@ -307,10 +291,6 @@ class Sessions:
             del self._by_sender[peer.sender], self._by_session[peer.session]
             del self._by_name[peer.identity.kind, peer.identity.name]
         return effects
-
-
-def _version_mismatch(version: int) -> str:
-    return f"this frontend speaks version {CLUSTER_VERSION} of the cluster's protocol, the group {version}"
 
 
 def _refused(sender: bytes, session: str, reason: str, retry_s: float | None) -> list[Effect]:

@@ -246,4 +246,5 @@ class GroupSession:
 
 
 def _clipped(state: GroupState) -> GroupState:
-    return msgspec.structs.replace(state, cause=clip(state.cause), suspicions=[clip(why) for why in state.suspicions])
+    suspicions = [msgspec.structs.replace(each, text=clip(each.text)) for each in state.suspicions]
+    return msgspec.structs.replace(state, cause=clip(state.cause), suspicions=suspicions)

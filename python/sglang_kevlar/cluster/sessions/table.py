@@ -11,9 +11,10 @@ from typing import Literal
 
 from sglang_kevlar.cluster.protocol import GroupState, Identity
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import KnownGroup
-from sglang_kevlar.core.group_messages import QUIET_S, LossKind
+from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady, GroupTable
 from sglang_kevlar.core.settings import FailoverSettings
 
@@ -127,28 +128,35 @@ class JoinedGroups(GroupTable[JoinedGroup]):
         del self.groups[g.id]
 
     def _apply(self, g: JoinedGroup, state: GroupState, now: float) -> list[Event]:
-        events = self._on_hang_report(g, state.hang_report(), None if g.state is None else g.state.epoch)
+        events = self._on_hang_report(g, state.hang_report, None if g.state is None else g.state.epoch)
         if g.state is None or g.state.epoch != state.epoch:
             events += self._lose(g, Loss("report", f"superseded by its epoch {state.epoch}", now), now, kill=False)
             self._begin(g, g.epoch + 1, now)
             self._ids[g.name] = (g.id, g.epoch)
         was_primary = g.is_primary()
         g.state, g.role = state, state.role
-        events += self._on_phase(g, state.phase, state.cause, state.kind, now, state.failure_facts())
+        events += self._on_phase(g, state.phase, state.cause, state.kind, now, state.failure)
         if g.lifecycle.state == "starting":
             g.lifecycle.cause = state.cause
             if state.phase == "ready":
-                ready = GroupReady(g.lifecycle, state.init_info or {}, state.shadow_endpoints)
+                ready = GroupReady(
+                    g.lifecycle,
+                    state.init_info or {},
+                    state.shadow_endpoints,
+                    recovery=state.recovery,
+                    worn_s=state.worn_s,
+                )
                 events.append(self._become_ready(ready, now))
         elif g.lifecycle.is_ready and was_primary != g.is_primary():
             events.append(GroupChanged(g.id, g.epoch))
-        if isinstance(quiet_s := (state.init_info or {}).get(QUIET_S), int):
-            g.lifecycle.watch.quiet.note(quiet_s, now)
+        if state.quiet_s:
+            g.lifecycle.watch.quiet.note(state.quiet_s, now)
         return events + self._update_suspicions(g)
 
     def _update_suspicions(self, g: JoinedGroup) -> list[Event]:
         """Recompute the group's suspicions: the gateway reports on the processes, and we detect a silent host."""
-        g.lifecycle.watch.adopt(() if g.state is None else g.state.suspicions)
+        suspicions = [] if g.state is None else list(g.state.suspicions)
         if g.link == "silent":
-            g.lifecycle.watch.suspicions += ("its host is silent",)
+            suspicions.append(Suspicion("its host is silent"))
+        g.lifecycle.watch.adopt(suspicions)
         return self._suspicion_event(g)

@@ -156,7 +156,7 @@ class ExternalWorkers(GroupSource):
 
     def describe(self, group: ExternalWorker) -> dict[str, Any]:
         monitor, lifecycle = self._monitors.get(group.id), group.lifecycle
-        why_out = group.withheld or group.unfit or lifecycle.cause or "; ".join(lifecycle.suspicions)
+        why_out = group.withheld or group.unfit or lifecycle.cause or lifecycle.why_suspect
         return {
             "name": group.url,
             "host": urlsplit(group.url).hostname,

@@ -13,6 +13,7 @@ import msgspec
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
+from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import REMOVED, KnownGroup
 from sglang_kevlar.core.group_limits import UNLIMITED
@@ -187,5 +188,5 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
 
     def suspect(self, g: ExternalWorker, why: str) -> list[Event]:
         """Mark the worker as suspect for the reason ``why``, or clear the suspicion if ``why`` is empty."""
-        g.lifecycle.watch.suspicions = (why,) if why else ()
+        g.lifecycle.watch.adopt([Suspicion(why)] if why else [])
         return self._suspicion_event(g)

@@ -108,6 +108,8 @@ class EpochEnd:
     passing: bool = False
     #: At first what the frontend, a member or another node has reported. The supervisor completes it.
     facts: FailureFacts = field(default_factory=FailureFacts)
+    #: whether ``cause`` already says which feature or GPU has failed, as another node's does
+    names_culprit: bool = False
     #: the slots whose processes may not take part in the next epoch
     guilty: Collection[str] = ()
 

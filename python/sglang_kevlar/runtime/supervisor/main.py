@@ -30,18 +30,16 @@ from msgspec.structs import replace
 
 from sglang_kevlar.config.plan import EXIT_CONFIG, EXIT_NEW_PLAN, LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.causes import encode_diagnosis, with_last_words
+from sglang_kevlar.core.causes import with_culprit, with_last_words
 from sglang_kevlar.core.evidence import FailureFacts, Site
 from sglang_kevlar.core.group_messages import (
     HAD_CRASHED,
-    RECOVERY,
     REPORT_INTERVAL_S,
     SHADOW_ENDPOINT,
     START_S,
     SWITCHES,
     WEIGHTS_AT,
     WEIGHTS_FROM,
-    WORN_S,
     GroupReportMessage,
     KillGroupMessage,
     ProcessRef,
@@ -346,7 +344,8 @@ class Supervisor(EpochController[Member]):
         facts = self._examine(end)
         if self.phase == "ready":
             self._had_crashed = end.by_itself and not facts.has_lost_peer and not facts.is_injected
-        end = dataclasses.replace(end, cause=encode_diagnosis(facts.diagnosis, end.cause), facts=facts)
+        cause = end.cause if end.names_culprit else with_culprit(facts.diagnosis, end.cause)
+        end = dataclasses.replace(end, cause=cause, facts=facts)
         if facts.diagnosis is not None and facts.diagnosis.feature:
             # The next epoch lacks that feature, and the restart method is not to blame.
             end = dataclasses.replace(end, by_itself=False, passing=True)
@@ -532,6 +531,7 @@ class Supervisor(EpochController[Member]):
         self._next_report = now + REPORT_INTERVAL_S
         down = self.phase in ("down", "stopped")
         ready = self.phase == "ready"
+        has_returned = ready and self._has_lost_service
         must_wait = self._standby.is_complete and self._why_state_is_unusable()
         report = GroupReportMessage(
             group=self._group,
@@ -546,6 +546,8 @@ class Supervisor(EpochController[Member]):
             retry_in=max(0.0, self._next_start - now) if down and not self._plan.why_idle else 0.0,
             formed=self._formed if ready else None,
             formed_s=self._ready_at - self.started_at if ready and self._ready_at is not None else 0.0,
+            recovery=self._recovery if has_returned else None,
+            worn_s=self._probation().worn_s if has_returned else 0.0,
             next_epoch="starting" if must_wait else self._standby.state,
             next_number=self._standby.number if self._standby.is_complete else None,
             hang_report=self._hang_reports.recent,
@@ -574,9 +576,6 @@ class Supervisor(EpochController[Member]):
         if SWITCHES in info:  # they may have changed since, and a new frontend has to know
             info |= {SWITCHES: self._switches.read() or info[SWITCHES], HAD_CRASHED: self._had_crashed}
             info[START_S] = self._slowest_start_s
-        if self._has_lost_service:
-            info[RECOVERY] = msgspec.to_builtins(self._recovery)
-            info[WORN_S] = self._probation().worn_s
         return info
 
     def _rank_infos(self) -> list[dict[str, object]]:

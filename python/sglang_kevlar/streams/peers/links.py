@@ -17,7 +17,6 @@ from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.lookup import Lookup
 from sglang_kevlar.cluster.protocol import (
-    PEER_VERSION,
     GroupState,
     Identity,
     OutputsMessage,
@@ -72,7 +71,6 @@ class PeerLinks:
         HOST:PORT that resolves to all frontends, for when their names are not known in advance."""
         self._identity = identity
         self._addresses = addresses
-        configuration = msgspec.structs.replace(configuration, version=PEER_VERSION)
 
         def dialler_of(key: str, address: str) -> Dialler:
             end = GroupSession(identity, configuration, _STATE, clock.monotonic())
