@@ -7,6 +7,9 @@ same for names on the Hub.
 
 A copy looks like its folder. Weights and other large files are links, and its path ends with the folder's path, because
 SGLang chooses templates and parsers by the words in a path.
+
+A GGUF file holds its tokenizer beside its weights, and is too large to copy. For such a file, and for a folder whose
+copy has failed, the preparation records a digest instead. A process that finds another digest does not start.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from sglang_kevlar.core.causes import OutdatedLaunchError
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.wrapping import replace_everywhere
 
@@ -33,10 +37,15 @@ MAX_COPIED_FILES = 256
 MAX_COPIED_BYTES = 256 << 20
 #: the limit for one file whose name is not that of a model's file, such as a data set or a log
 MAX_UNKNOWN_FILE_BYTES = 1 << 20
+#: How much of a file a digest covers. A GGUF file begins with its configuration and its tokenizer.
+MAX_DIGESTED_BYTES = 64 << 20
 
 _WEIGHTS = re.compile(r"\.(safetensors|bin|pt|pth|gguf|index\.json)$")
 _TEXT = re.compile(r"\.(json|jinja|py|txt|yaml|yml)$")
 _MODEL_FILE = re.compile(r"token(izer|s)|vocab|merges|tekken|config|template|quant|\.(model|tiktoken|spm|codes)$")
+#: the names of a tokenizer's files
+VOCABULARY = r"(tokenizer|vocab|merges|tekken|special_tokens|added_tokens)[^/]*|[^/]*\.(model|tiktoken)"
+_DIGESTED = re.compile(rf"{VOCABULARY}|(config|params)\.json")
 #: the names under which the wrapped functions take the path of a folder or file
 _PATH_PARAMETERS = frozenset(
     {"model", "model_name", "model_path", "model_name_or_path", "pretrained_model_name_or_path", "path_or_repo_id"}
@@ -67,18 +76,22 @@ def below(parent: Path, path: str) -> Path:
 
 def keep(flags: Any) -> None:
     """Copy the local files that SGLang's ``flags`` name and that have no copy yet. Only the preparation calls this."""
-    folders = [flags.model_path, flags.tokenizer_path, flags.speculative_draft_model_path]
-    files = [flags.tokenizer_path, flags.chat_template, flags.completion_template]
-    paths = [path for path in folders if path and os.path.isdir(path) and not _is_adapter(path)]
-    paths += [path for path in files if path and os.path.isfile(path) and path.endswith((".json", ".jinja"))]
-    for path in dict.fromkeys(paths):
-        if _folder is None or has_copy(path):
+    paths = [flags.model_path, flags.tokenizer_path, flags.speculative_draft_model_path]
+    paths += [flags.chat_template, flags.completion_template]
+    for path in dict.fromkeys(filter(None, paths)):
+        if _folder is None or has_copy(path) or _digest_file(path).exists():
             continue
-        try:
-            _copy(path)
-        except OSError as error:
-            shutil.rmtree(_place(path), ignore_errors=True)
-            logger.warning("Cannot copy %s into the run directory, so restarts read it again: %s.", path, error)
+        is_model_folder = os.path.isdir(path) and not _is_adapter(path)
+        is_file = os.path.isfile(path)
+        if is_model_folder or (is_file and path.endswith((".json", ".jinja"))):
+            try:
+                _copy(path)
+            except OSError as error:
+                shutil.rmtree(_place(path), ignore_errors=True)
+                logger.warning("Cannot copy %s into the run directory, so restarts read it again: %s.", path, error)
+        if (is_model_folder or is_file) and not has_copy(path):
+            with contextlib.suppress(OSError):  # a full disk
+                _digest_file(path).write_text(files_digest(path), encoding="utf-8")
 
 
 def _place(path: str) -> Path:
@@ -146,6 +159,50 @@ def _to_copy(folder: Path, entries: Iterable[Path]) -> dict[Path, int]:
         if sum(chosen.values()) + size <= MAX_COPIED_BYTES:
             chosen[entry] = size
     return chosen
+
+
+# --- files without a copy
+
+
+def files_digest(path: str) -> str:
+    """Of the tokenizer and the configuration in a model's folder or file. Empty if ``path`` cannot be read."""
+    source = Path(path)
+    try:
+        if source.is_dir():
+            files = _digested_in(source)
+        elif source.suffix == ".gguf":
+            files = [source, *_digested_in(source.parent)]  # SGLang prefers a tokenizer that lies beside the file
+        else:
+            files = [source]
+        return hashlib.sha256(repr([(file.name, _digest_of(file)) for file in files]).encode()).hexdigest()
+    except OSError:
+        return ""
+
+
+def _digested_in(folder: Path) -> list[Path]:
+    return [file for file in sorted(folder.iterdir()) if _DIGESTED.fullmatch(file.name) and file.is_file()]
+
+
+def _digest_of(file: Path) -> str:
+    with file.open("rb") as opened:
+        return hashlib.sha256(opened.read(MAX_DIGESTED_BYTES)).hexdigest()
+
+
+def _digest_file(path: str) -> Path:
+    return _place(path).with_suffix(".digest")
+
+
+def check_unchanged(path: str) -> None:
+    """Raise OutdatedLaunchError if a folder or file of the launch has no copy, and has changed since the launch."""
+    if _folder is None or not _digest_file(path).exists():
+        return
+    at_launch = _digest_file(path).read_text(encoding="utf-8")
+    now = files_digest(path)
+    if at_launch and now and now != at_launch:
+        raise OutdatedLaunchError(
+            f"{path} was replaced, and may have another tokenizer or configuration than the server was started with; "
+            "restart the server to serve it, or put the earlier files back"
+        )
 
 
 # --- the weights beside them
@@ -229,8 +286,10 @@ def _with_copies(function: Callable[..., Any]) -> Callable[..., Any]:
     parameters = list(inspect.signature(function).parameters)
 
     def pinned(parameter: str, value: Any) -> Any:
-        is_path = parameter in _PATH_PARAMETERS and isinstance(value, str | Path)
-        return copy_of(str(value)) if is_path and has_copy(str(value)) else value
+        if parameter not in _PATH_PARAMETERS or not isinstance(value, str | Path):
+            return value
+        check_unchanged(str(value))
+        return copy_of(str(value)) if has_copy(str(value)) else value
 
     @functools.wraps(function)
     def with_copies(*positional: Any, **named: Any) -> Any:

@@ -49,6 +49,7 @@ def checked_model_files(files: WeightFiles, is_draft: bool = False) -> Iterator[
     """The block loads the weights in ``files``. Raises OutdatedLaunchError."""
     if not model_files.has_copy(files.model_path):
         yield
+        model_files.check_unchanged(files.model_path)  # the readers have checked it before the load
         return
     flags = _flags(files.model_path, is_draft)
     model_files.link_weights(files.model_path)
@@ -109,10 +110,9 @@ def _parts(flags: Flags) -> list[_Part]:
         _Part("quantization", model, r"\w*quant\w*\.json"),
     ]
     if tokenizer is not None:
-        vocabulary = r"(tokenizer|vocab|merges|tekken|special_tokens|added_tokens)[^/]*|[^/]*\.(model|tiktoken)"
         templates = r"chat_template\.\w+|additional_chat_templates/.*"
         parts += [
-            _Part("tokenizer", tokenizer, vocabulary, _tokenizer),
+            _Part("tokenizer", tokenizer, model_files.VOCABULARY, _tokenizer),
             _Part("processor", tokenizer, r"\w*processor_config\.json", _processor),
             _Part("chat template", tokenizer, rf"tokenizer_config\.json|{templates}", _template)
             if flags.chat_template is None

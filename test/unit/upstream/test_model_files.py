@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 
+import gguf
 import pytest
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.parser import conversation
@@ -157,7 +158,38 @@ def test_without_space_the_folder_itself_is_read(model: Path, monkeypatch: pytes
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=4096))
     keep(model)
     assert not model_files.has_copy(str(model)) and "so restarts read it again" in caplog.text
+    fine_tune(model)
     assert files_api.get_tokenizer(str(model)).name_or_path == str(model)
+    swap_tokens(model)
+    with pytest.raises(OutdatedLaunchError, match="may have another tokenizer"):
+        files_api.get_tokenizer(str(model))
+
+
+def write_gguf(file: Path, words: list[str]) -> None:
+    writer = gguf.GGUFWriter(file, "llama")
+    writer.add_block_count(1)
+    writer.add_tokenizer_model("gpt2")
+    writer.add_token_list(words)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.close()
+
+
+@pytest.mark.parametrize("reader", ["get_config", "get_tokenizer"])
+@pytest.mark.parametrize("is_beside", [False, True])
+def test_no_process_starts_with_a_gguf_file_that_may_have_another_tokenizer(
+    tmp_path: Path, reader: str, is_beside: bool
+) -> None:
+    write_gguf(file := tmp_path / "model.gguf", ["a", "b"])
+    keep(file)
+    write_gguf(file, ["a", "b"])
+    model_files.check_unchanged(str(file))
+    if is_beside:
+        (tmp_path / "tokenizer_config.json").write_text("{}")
+    else:
+        write_gguf(file, ["b", "a"])
+    with pytest.raises(OutdatedLaunchError, match=r"model\.gguf was replaced"):
+        getattr(files_api, reader)(str(file), trust_remote_code=False)
 
 
 def test_a_copy_follows_weights_that_are_split_anew(model: Path) -> None:
