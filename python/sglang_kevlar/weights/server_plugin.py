@@ -66,7 +66,9 @@ class WeightsPlugin(ServerPlugin):
         if self._changes.content != AT_START:
             # With --checkpoint-engine-wait-weights-before-ready, only the first frontend has to wait for the weights.
             manager.initial_weights_loaded = True
-        manager.model_update_lock = UpdateLock(frontend.current_call, in_flight, self._control.weights_are_lost)
+        manager.model_update_lock = UpdateLock(
+            frontend.current_call, in_flight, self._control.weights_are_lost, lambda: self._changes.paused
+        )
         self.admin = WeightsAdmin(self._plan, self._paths, frontend, self._control, self._changes)
         control_calls.install(manager, self.admin)
 

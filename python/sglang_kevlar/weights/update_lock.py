@@ -20,13 +20,24 @@ class UpdateLock:
     """Replaces SGLang's `RWLock`."""
 
     def __init__(
-        self, call: Callable[[], Call | None], in_flight: Mapping[str, InFlight], weights_are_lost: Callable[[], bool]
+        self,
+        call: Callable[[], Call | None],
+        in_flight: Mapping[str, InFlight],
+        weights_are_lost: Callable[[], bool],
+        is_paused: Callable[[], bool],
     ) -> None:
-        """``call`` returns the call that is acquiring the lock. While ``weights_are_lost`` returns True, all calls are
-        waiting for an update, so none blocks it."""
+        """
+        Args:
+            call: returns the call that is acquiring the lock.
+            in_flight: the requests of all calls.
+            weights_are_lost: whether all calls are waiting for an update, so that none blocks it.
+            is_paused: whether the groups are paused. No call ends then, so an update that waits for them proceeds, as
+                one does that arrives during the pause.
+        """
         self._call = call
         self._in_flight = in_flight
         self._weights_are_lost = weights_are_lost
+        self._is_paused = is_paused
         self._calls: set[Call | None] = set()
         #: how many updates are waiting or in progress; new calls wait for them
         self._updates = 0
@@ -55,7 +66,7 @@ class UpdateLock:
         self._updated.clear()
         try:
             async with self._update:
-                while self._runs():
+                while self._runs() and not self._is_paused():
                     await asyncio.sleep(POLL_INTERVAL_S)
                 yield
         finally:

@@ -201,6 +201,25 @@ def test_requests_waiting_for_an_update_do_not_block_it(manager: Any) -> None:
     run(manager, test)
 
 
+def test_an_update_that_waits_for_requests_proceeds_when_they_are_paused(manager: Any) -> None:
+    async def test() -> None:
+        held = manager.failover.dispatcher.in_flight
+        client = Client(manager, text="a")
+        await until(lambda: held)
+
+        async def update() -> None:
+            async with manager.model_update_lock.writer_lock:
+                assert held and manager.changes.paused
+
+        waiting = asyncio.create_task(update())
+        await asyncio.sleep(0)
+        await manager.pause_generation(PauseGenerationReqInput(mode="retract"))
+        await waiting
+        await client.leave()
+
+    run(manager, test)
+
+
 def test_pause_with_abort_also_aborts_requests_paused_in_place(manager: Any) -> None:
     """Groups do not run these requests until they are ordered to retract them, so SGLang would wait for ever."""
 
