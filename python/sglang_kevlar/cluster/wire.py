@@ -31,7 +31,6 @@ from sglang_kevlar.worker.messages import (
     ResumedGenerateReqInput,
     StartedReqOutput,
     SwitchFeaturesReq,
-    tag_of,
 )
 
 #: Read-only control requests, which any frontend may send, each with its reply type.
@@ -125,7 +124,7 @@ def reads(message: Any) -> bool:
 def expected_reply_type(reply: Any) -> type | None:
     """If ``reply`` belongs to a read-only control request, the reply type that its sender awaits; else None."""
     if isinstance(reply, RefusedReqOutput):
-        return next((expected for request, expected in READS.items() if tag_of(request) == reply.request), None)
+        return next((expected for request, expected in READS.items() if request.__name__ == reply.request), None)
     return type(reply) if type(reply) in READS.values() else None
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
+import json
 import os
 from pathlib import Path
 from typing import TypeVar
@@ -23,9 +23,8 @@ def text_of(content: bytes) -> str:
 
     Windows editors prepend a byte-order mark, and save as UTF-16 when asked for "Unicode".
     """
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        return content.decode("utf-16" if is_utf16 else "utf-8-sig")
+        return content.decode(json.detect_encoding(content))
     except UnicodeDecodeError as error:
         raise ValueError(f"it is not text in UTF-8 ({error.reason}); save it with that encoding") from None
 

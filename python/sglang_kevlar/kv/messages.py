@@ -9,7 +9,7 @@ from sglang.srt.managers.io_struct import BaseReq
 from sglang_kevlar.kv.replication.protocol import ShadowTarget
 
 
-class CopyKvEarlyReq(BaseReq, kw_only=True, tag="CopyKvEarlyReq"):  # type: ignore[call-arg, misc]
+class CopyKvEarlyReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """Frontend to a decode group: prefetch the KV of a request that is about to be handed off to this group.
 
     The group replies with `CopiedKvOutput`. ``rid`` is the request's id on the group that runs it now.
@@ -25,7 +25,7 @@ class CopyKvEarlyReq(BaseReq, kw_only=True, tag="CopyKvEarlyReq"):  # type: igno
     for_dp_rank: int | None = None
 
 
-class CopiedKvOutput(BaseReq, kw_only=True, tag="CopiedKvOutput"):  # type: ignore[call-arg, misc]
+class CopiedKvOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """Scheduler to frontend: the prefetch or transfer for request ``rid`` has copied all that it could."""
 
     #: tokens of the request's context that have no KV here, not counting a partial last page
@@ -34,7 +34,7 @@ class CopiedKvOutput(BaseReq, kw_only=True, tag="CopiedKvOutput"):  # type: igno
     was_full: bool = False
 
 
-class TransferKvReq(BaseReq, kw_only=True, tag="TransferKvReq"):  # type: ignore[call-arg, misc]
+class TransferKvReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """Frontend to a prefill and a decode group: move the KV of these tokens with SGLang's KV transfer.
 
     The decode group replies with `CopiedKvOutput`. ``rid`` is the request's id on the group that runs it now.
@@ -50,7 +50,7 @@ class TransferKvReq(BaseReq, kw_only=True, tag="TransferKvReq"):  # type: ignore
     room: int
 
 
-class ShadowPlanReq(BaseReq, kw_only=True, tag="ShadowPlanReq"):  # type: ignore[call-arg, misc]
+class ShadowPlanReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """Frontend to a group: the weights that its KV belongs to, and its replication target. Sent on every change."""
 
     #: Name of the weights that the group serves. Empty during a weight update, when the group replicates no KV.

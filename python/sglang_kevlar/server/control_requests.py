@@ -39,7 +39,7 @@ from sglang_kevlar.server.fan_out import DpRankReplies, GroupCommunicator, Group
 from sglang_kevlar.server.message_validation import check_message
 from sglang_kevlar.upstream import state
 from sglang_kevlar.upstream.adapter import messages_api
-from sglang_kevlar.worker.messages import RefusedReqOutput, tag_of
+from sglang_kevlar.worker.messages import RefusedReqOutput
 
 logger = logging.getLogger(__name__)
 
@@ -259,7 +259,7 @@ class ControlRequests:
 
     def _communicator_for(self, request: str) -> GroupCommunicator | None:
         """The communicator that awaits replies to a request of this type, or None."""
-        waiting = (one for one in self._communicators.values() if tag_of(type(one.in_progress)) == request)
+        waiting = (one for one in self._communicators.values() if type(one.in_progress).__name__ == request)
         return next(waiting, None)
 
     def group_lost(self, member: GroupEpoch) -> None:

@@ -27,7 +27,7 @@ LIVE_UPDATES = (
 )
 
 
-class ServeWeightsReq(BaseReq, kw_only=True, tag="ServeWeightsReq"):  # type: ignore[call-arg, misc]
+class ServeWeightsReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """To a group that has the weights: each rank offers them once, to the same rank of another group.
 
     The offered weights include all earlier updates. A later request that changes them aborts the transfer.
@@ -39,7 +39,7 @@ class ServeWeightsReq(BaseReq, kw_only=True, tag="ServeWeightsReq"):  # type: ig
     network: bool = False
 
 
-class ServeWeightsReqOutput(BaseReq, kw_only=True, tag="ServeWeightsReqOutput"):  # type: ignore[call-arg, misc]
+class ServeWeightsReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     ticket: str
     success: bool
     message: str = ""
@@ -49,7 +49,7 @@ class ServeWeightsReqOutput(BaseReq, kw_only=True, tag="ServeWeightsReqOutput"):
     endpoints: list[str] = msgspec.field(default_factory=list)
 
 
-class FetchWeightsReq(BaseReq, kw_only=True, tag="FetchWeightsReq"):  # type: ignore[call-arg, misc]
+class FetchWeightsReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """To a group that is not serving yet: each rank fetches the weights from the endpoint at its index."""
 
     ticket: str
@@ -58,7 +58,7 @@ class FetchWeightsReq(BaseReq, kw_only=True, tag="FetchWeightsReq"):  # type: ig
     timeout: float
 
 
-class FetchWeightsReqOutput(BaseReq, kw_only=True, tag="FetchWeightsReqOutput"):  # type: ignore[call-arg, misc]
+class FetchWeightsReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """The reply to `FetchWeightsReq`. ``success``: every rank has the weights, and the digests agree."""
 
     ticket: str

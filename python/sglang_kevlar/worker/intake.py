@@ -28,7 +28,7 @@ from sglang.srt.managers.io_struct import (
 
 from sglang_kevlar.upstream.adapter import messages_api, scheduler_api
 from sglang_kevlar.worker.blame import feature_of
-from sglang_kevlar.worker.messages import MEMORY_REQUESTS, REQUESTS, WEIGHT_UPDATES, RefusedReqOutput, tag_of
+from sglang_kevlar.worker.messages import MEMORY_REQUESTS, REQUESTS, WEIGHT_UPDATES, RefusedReqOutput
 from sglang_kevlar.worker.poison_bisect import harmless
 
 if TYPE_CHECKING:
@@ -122,7 +122,7 @@ class GuardedIntake:
             self._check_memory(message)
             reply = self._dispatch(message)
         except NotStartedError as reason:
-            return RefusedReqOutput(request=tag_of(type(message)), message=str(reason)[:_MAX_CAUSE_CHARS])
+            return RefusedReqOutput(request=type(message).__name__, message=str(reason)[:_MAX_CAUSE_CHARS])
         except self._caught as error:
             if feature_of(error) not in (None, "sampling-guard"):  # here, the guard only validates parameters
                 raise
@@ -157,7 +157,7 @@ class GuardedIntake:
 
     def _report_partial_update(self, message: Any, error: Exception) -> None:
         """Tell the frontend that a request has changed only part of the model, which is why this group restarts."""
-        kind = tag_of(type(message))
+        kind = type(message).__name__
         logger.error(
             "%s failed halfway through changing the model; restarting this worker group.", kind, exc_info=error
         )
@@ -167,7 +167,7 @@ class GuardedIntake:
         time.sleep(EXIT_DELAY_S)
 
     def _rejection(self, message: Any, error: Exception) -> AbortReq | RefusedReqOutput:
-        kind = tag_of(type(message))
+        kind = type(message).__name__
         rid = message.rid if isinstance(message, BaseReq) else ""
         logger.error("Rejected %s %r: its handler raised an exception.", kind, rid, exc_info=error)
         cause = f"{type(error).__name__}: {error}"[:_MAX_CAUSE_CHARS]

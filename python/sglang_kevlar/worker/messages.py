@@ -49,14 +49,14 @@ _FIELDS = TokenizedGenerateReqInput.__struct_fields__
 _values = attrgetter(*_FIELDS)
 
 
-class ResumedGenerateReqInput(TokenizedGenerateReqInput, kw_only=True, tag="ResumedGenerateReqInput"):  # type: ignore[call-arg, misc]
+class ResumedGenerateReqInput(TokenizedGenerateReqInput, kw_only=True):  # type: ignore[call-arg, misc]
     """A tokenized request, with the part of the response that was already delivered to its client."""
 
     # This must be the last field: SGLang encodes a message by the positions of its fields.
     resume: ResumeState | None = None
 
 
-class StartedReqOutput(BaseReq, kw_only=True, tag="StartedReqOutput"):  # type: ignore[call-arg, misc]
+class StartedReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """Scheduler to frontend: the request ``rid`` is about to run here.
 
     Until then the request is only queued, and is not a suspect if the group crashes.
@@ -66,7 +66,7 @@ class StartedReqOutput(BaseReq, kw_only=True, tag="StartedReqOutput"):  # type: 
     recomputed_tokens: int
 
 
-class QueueReportOutput(BaseReq, kw_only=True, tag="QueueReportOutput"):  # type: ignore[call-arg, misc]
+class QueueReportOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """Scheduler to all frontends: the state of its queue (`worker.queue_reporter`)."""
 
     dp_rank: int
@@ -76,20 +76,20 @@ class QueueReportOutput(BaseReq, kw_only=True, tag="QueueReportOutput"):  # type
     removed: list[str]
 
 
-class RefusedReqOutput(BaseReq, kw_only=True, tag="RefusedReqOutput"):  # type: ignore[call-arg, misc]
+class RefusedReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """Scheduler to frontend: a control request raised an exception there."""
 
-    #: the `tag_of` that request's type
+    #: the name of that request's type
     request: str
     message: str
     success: bool = False
 
 
-class CloseSessionsReq(BaseReq, kw_only=True, tag="CloseSessionsReq"):  # type: ignore[call-arg, misc]
+class CloseSessionsReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """Frontend to a group of its host: close all sessions of clients. They belong to an earlier frontend."""
 
 
-class SwitchFeaturesReq(BaseReq, kw_only=True, tag="SwitchFeaturesReq"):  # type: ignore[call-arg, misc]
+class SwitchFeaturesReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """Frontend to group: set these switches, by feature. There is no reply."""
 
     switches: dict[str, Switch]
@@ -145,8 +145,3 @@ def intake_s(messages: Collection[Any], usual_s: float) -> float:
 def as_resumed(tokenized: TokenizedGenerateReqInput, resume: ResumeState | None) -> ResumedGenerateReqInput:
     """Combine ``tokenized`` and ``resume`` in a copy. The input is unchanged: the request may migrate again."""
     return ResumedGenerateReqInput(**dict(zip(_FIELDS, _values(tokenized), strict=True)), resume=resume)
-
-
-def tag_of(kind: type) -> str:
-    """A message type's name on the wire. The tags of our types stay the same when their classes are renamed."""
-    return str(kind.__struct_config__.tag) if issubclass(kind, BaseReq) else kind.__name__  # type: ignore[attr-defined]

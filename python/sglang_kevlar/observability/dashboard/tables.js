@@ -112,7 +112,7 @@ function back(server, failover) {
 }
 
 export function drawTables(server, choose) {
-  const { groups, failovers, standstills = [], frontends } = server.status;  // a router in relay mode has no stalls
+  const { groups, failovers, standstills, frontends } = server.status;
   table("groups", "Worker groups", GROUPS, groups, (group) => group.id);
   const columns = [
     ["time", when(choose)],
