@@ -126,14 +126,14 @@ class World(ResponseSink):
     # -- what tests do
 
     async def ready(
-        self, *groups: int, epoch: int = 1, capacity: int = 10_000, places: int = 0, **more: object
+        self, *groups: int, epoch: int = 1, capacity: int = 10_000, places: int = 0, worn_s: float = 0.0, **more: object
     ) -> None:
         for group in groups:
             said: dict[str, object] = {"max_total_num_tokens": capacity, REQUEST_PLACES: places}
             said[KV_REUSE_TOKENS] = {"kv-replication": capacity} if self.replicates else {}
             if self.transfers:
                 said[KV_SOURCE] = "" if group else "host:1"
-            ready = GroupReady(begin(self.known[group], epoch), said | more)
+            ready = GroupReady(begin(self.known[group], epoch), said | more, worn_s=worn_s)
             ready.lifecycle.worn_until = self.loop.now + ready.worn_s
             self.actor.on_event(ready)
         await asyncio.sleep(0.5)

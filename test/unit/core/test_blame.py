@@ -394,7 +394,7 @@ def test_a_crash_soon_after_a_reset_convicts_no_request_and_costs_no_failover(se
         w.submit()
         await advance(w, 0, "a")
         await crash(w, restarts=False)
-        await w.ready(0, epoch=2, recovery={"method": "reset"})
+        await w.ready(0, epoch=2, worn_s=PROBATION_S)
         left = w.actor.journal.attempts_left(entry_of(w, "a"))
         await advance(w, 0, "a")
         await crash(w, after_s=served_s)
@@ -419,7 +419,7 @@ def test_a_suspect_is_isolated_on_a_busy_group_rather_than_on_one_whose_crash_pr
             await crash(w, restarts=restarts)
         await w.ready(1)
         assert running(w) == ["stream"]
-        await w.ready(0, epoch=3, recovery={"method": "reset"})
+        await w.ready(0, epoch=3, worn_s=PROBATION_S)
         assert (w.attempt("a").group, w.attempt("stream").group) == (1, 0)
 
     play(script)
@@ -432,8 +432,8 @@ def test_after_a_crash_that_proves_nothing_a_suspect_waits_for_new_processes(ret
         w.submit()
         await advance(w, 0, "a")
         await crash(w, restarts=False)
-        await w.ready(0, epoch=2, recovery={"method": "reset"})
-        await w.ready(1, recovery={"method": "reset"})
+        await w.ready(0, epoch=2, worn_s=PROBATION_S)
+        await w.ready(1, worn_s=PROBATION_S)
         await advance(w, 0, "a")
         await crash(w, restarts=False)
         assert not running(w)
