@@ -10,7 +10,6 @@ publish in this format.
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import json
 import mmap
@@ -25,11 +24,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import zstandard
 
 INDEX = "model.safetensors.index.json"
 #: the name of a version's folder
 VERSION = re.compile(r"weight_v(\d+)")
-_LIBZSTD = "libzstd.so.1"
 #: Applying a delta is memory-bound, and one thread cannot saturate the memory bandwidth.
 _THREADS = min(16, os.cpu_count() or 1)
 
@@ -120,19 +119,19 @@ def _apply(delta: Path, checkpoint: Path) -> None:
     places = {name: mapped[file][begin:end] for file in mapped for name, begin, end, _ in _tensors(file)}
     changes = [(file, *each) for file in sorted(delta.glob("*.safetensors")) for each in _tensors(file)]
     read = {file: _map(file, mmap.ACCESS_READ) for file in {file for file, *_ in changes}}
-    decompress = _decompressor()
 
     def change(file: Path, name: str, begin: int, end: int, expected_checksum: str | None) -> None:
         if name not in places:
             raise PullError(f"{delta} changes {name}, which the previous version does not have")
         tensor = places[name]
+        reader = _reader(read[file][begin:end].tobytes())
         if encoding == "xor":
-            tensor ^= decompress(read[file][begin:end].tobytes(), tensor.size)
+            tensor ^= _read(reader, tensor.size)
         else:
             # the number of changed bytes, their offsets, and their new values
-            content = decompress(read[file][begin:end].tobytes(), 4 + 5 * tensor.size)
-            count = int(content[:4].view("<u4")[0])
-            tensor[content[4 : 4 + 4 * count].view("<u4")] = content[4 + 4 * count : 4 + 5 * count]
+            count = min(int(_read(reader, 4).view("<u4")[0]), tensor.size)
+            offsets = _read(reader, 4 * count).view("<u4")
+            tensor[offsets] = _read(reader, count)
         if _checksum(digest, tensor) != expected_checksum:
             raise PullError(f"the checksum of {name} does not match the one in {delta}")
 
@@ -163,21 +162,18 @@ def _checksum(kind: str, content: Any) -> str:
     raise PullError(f"unsupported checksum format {kind!r}")
 
 
-def _decompressor() -> Any:
-    """Returns ``decompress(content, max_bytes)``. It uses the system's libzstd, which package managers need too."""
+def _reader(compressed: bytes) -> zstandard.ZstdDecompressionReader:
+    """A trainer may write several frames, omit their sizes, or compress with the largest window."""
+    decompressor = zstandard.ZstdDecompressor(max_window_size=1 << zstandard.WINDOWLOG_MAX)
+    return decompressor.stream_reader(compressed, read_across_frames=True)
+
+
+def _read(reader: zstandard.ZstdDecompressionReader, size: int) -> np.ndarray[Any, np.dtype[np.uint8]]:
+    content = np.empty(size, np.uint8)
     try:
-        library = ctypes.CDLL(_LIBZSTD)
-    except OSError as error:
-        raise PullError(f"deltas need {_LIBZSTD} (Debian: apt-get install libzstd1): {error}") from error
-    library.ZSTD_decompress.restype = library.ZSTD_isError.restype = ctypes.c_size_t
-    library.ZSTD_decompress.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p, ctypes.c_size_t]
-    library.ZSTD_isError.argtypes = [ctypes.c_size_t]
-
-    def decompress(content: bytes, max_bytes: int) -> np.ndarray[Any, np.dtype[np.uint8]]:
-        whole = np.empty(max_bytes, np.uint8)
-        size = library.ZSTD_decompress(whole.ctypes.data, max_bytes, content, len(content))
-        if library.ZSTD_isError(size):
-            raise PullError("a delta cannot be decompressed")
-        return whole[:size]
-
-    return decompress
+        filled = reader.readinto(content.data) if size else 0
+    except zstandard.ZstdError as error:
+        raise PullError(f"a delta cannot be decompressed: {error}") from error
+    if filled < size:
+        raise PullError("a delta is incomplete")
+    return content

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import ctypes
 import json
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 import pytest
 import xxhash
+import zstandard
 from safetensors.numpy import load_file, save_file
 
 from sglang_kevlar.weights import pulled as pulled_weights
@@ -18,12 +19,15 @@ from sglang_kevlar.weights.pulled import INDEX, PullError, newest, pull
 Tensors = dict[str, np.ndarray]
 
 
-def compress(content: bytes) -> np.ndarray:
-    library = ctypes.CDLL("libzstd.so.1")
-    library.ZSTD_compress.restype = ctypes.c_size_t
-    made = ctypes.create_string_buffer(2 * len(content) + 100)
-    size = library.ZSTD_compress(made, ctypes.c_size_t(len(made)), content, ctypes.c_size_t(len(content)), 1)
-    return np.frombuffer(made.raw[:size], np.uint8)
+def in_two_frames(content: bytes) -> bytes:
+    return zstandard.compress(content[:9]) + zstandard.compress(content[9:])
+
+
+def streamed_with_a_large_window(content: bytes) -> bytes:
+    """The frame does not state its size."""
+    parameters = zstandard.ZstdCompressionParameters(window_log=28)
+    stream = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
+    return stream.compress(content) + stream.flush()
 
 
 def whole(folder: Path, tensors: Tensors) -> None:
@@ -34,16 +38,23 @@ def whole(folder: Path, tensors: Tensors) -> None:
     save_file({name: tensors[name] for name in names[1:]}, folder / "model-2.safetensors")
 
 
-def delta(folder: Path, number: int, old: Tensors, new: Tensors, encoding: str) -> None:
+def delta(
+    folder: Path,
+    number: int,
+    old: Tensors,
+    new: Tensors,
+    encoding: str,
+    compress: Callable[[bytes], bytes] = zstandard.compress,
+) -> None:
     folder.mkdir(parents=True)
     changed, sums = {}, {}
     for name in new:
         before, after = (np.frombuffer(each[name].tobytes(), np.uint8) for each in (old, new))
-        if (before == after).all():
+        if encoding == "xor" and (before == after).all():  # `overwrite` lists the tensor with no changed byte
             continue
         (at,) = np.nonzero(before != after)
         places = np.uint32(len(at)).tobytes() + at.astype("<u4").tobytes() + after[at].tobytes()
-        changed[name] = compress((before ^ after).tobytes() if encoding == "xor" else places)
+        changed[name] = np.frombuffer(compress((before ^ after).tobytes() if encoding == "xor" else places), np.uint8)
         sums[name] = xxhash.xxh3_128_hexdigest(after.tobytes())
     save_file(changed, folder / "model-00000-of-00001.safetensors", metadata=sums)
     metadata = {"version": f"{number:06d}", "base_version": f"{number - 1:06d}", "delta_encoding": encoding}
@@ -113,6 +124,21 @@ def test_mismatching_delta_leaves_nothing_behind(tmp_path: Path, versions: list[
     with pytest.raises(PullError, match=r"checksum of .* does not match"):
         pulled(tmp_path, 2)
     assert [path.name for path in (tmp_path / "local").iterdir()] == [".lock"]
+
+
+@pytest.mark.parametrize("encoding", ["xor", "overwrite"])
+@pytest.mark.parametrize("compress", [in_two_frames, streamed_with_a_large_window])
+def test_every_form_of_zstd_is_read(tmp_path: Path, versions: list[Tensors], compress, encoding: str) -> None:
+    delta(tmp_path / "source" / "weight_v000006", 6, versions[5], versions[0], encoding, compress)
+    assert all((tensor == versions[0][name]).all() for name, tensor in pulled(tmp_path, 6).items())
+
+
+@pytest.mark.parametrize("encoding", ["xor", "overwrite"])
+@pytest.mark.parametrize("compress", [bytes, lambda content: zstandard.compress(content)[:-5]], ids=["raw", "cut off"])
+def test_damaged_delta_is_refused(tmp_path: Path, versions: list[Tensors], compress, encoding: str) -> None:
+    delta(tmp_path / "source" / "weight_v000006", 6, versions[5], versions[0], encoding, compress)
+    with pytest.raises(PullError, match="a delta"):
+        pulled(tmp_path, 6)
 
 
 def test_missing_checksum_package_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
