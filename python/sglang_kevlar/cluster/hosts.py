@@ -7,8 +7,7 @@ from ipaddress import ip_address
 
 import msgspec
 
-from sglang_kevlar.cluster.sockets import split_address
-from sglang_kevlar.config.addresses import is_loopback
+from sglang_kevlar.config.addresses import is_loopback, split_address
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs
 from sglang_kevlar.runtime import local_address
 
@@ -33,7 +32,7 @@ def completed(kevlar: KevlarArgs, join: JoinArgs | None) -> KevlarArgs:
 
 def _listen_address(listen: str) -> str | None:
     """The host of ``listen``, or for a wildcard the address of this host's name; None if there is no usable one."""
-    host = split_address(listen)[0].strip("[]")
+    host, _ = split_address(listen)
     try:
         if not ip_address(host).is_unspecified:
             return host

@@ -56,6 +56,7 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None, waits: bool = Tru
     """
     backoff = Backoff(BACKOFF_BASE_S, BACKOFF_CAP_S)
     logged_at = -LOG_INTERVAL_S
+    names = lookup.Names(frontends)
 
     def ask_one(address: str) -> Setup | JoinRefusedError | str:
         try:
@@ -67,13 +68,10 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None, waits: bool = Tru
 
     with zmq.Context() as context, ThreadPoolExecutor(MAX_FRONTENDS) as pool:
         while True:
-            replies: list[Setup | JoinRefusedError | str] = []
-            addresses: list[str] = []
-            for name in frontends:
-                try:
-                    addresses += lookup.addresses_of(name)
-                except OSError as error:
-                    replies.append(f"{name}: {error}")
+            addresses = names.resolve()
+            replies: list[Setup | JoinRefusedError | str] = [
+                f"{name}: {error}" for name, error in names.unresolved().items()
+            ]
             replies += pool.map(ask_one, addresses)
             if setups := [reply for reply in replies if isinstance(reply, Setup)]:
                 return _choose(setups)

@@ -1,77 +1,75 @@
-"""Periodically resolves the host names of frontends to addresses."""
+"""Resolves HOST:PORT names, each of which stands for a server at every address of its host."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
-from ipaddress import ip_address
-from typing import Any
+from itertools import chain
 
-from sglang_kevlar.cluster.sessions.found_addresses import LOOKUP_INTERVAL_S, FoundAddresses
-from sglang_kevlar.cluster.sockets import split_address
-from sglang_kevlar.core import clock
+from sglang_kevlar.cluster.sessions.found_addresses import FoundAddresses
+from sglang_kevlar.config.addresses import join_address, split_address
 from sglang_kevlar.observability.rare_log import RareLog
+from sglang_kevlar.runtime.host_name import HostName
 
 logger = logging.getLogger(__name__)
 
-
-def addresses_of(name: str) -> list[str]:
-    """Resolve HOST:PORT to numeric addresses. Raises OSError if the name does not resolve."""
-    host, port = split_address(name)
-    return _numeric_addresses(socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM))
+#: Seconds between DNS lookups of a name.
+LOOKUP_INTERVAL_S = 5.0
 
 
-def resolvable(names: Sequence[str]) -> list[str]:
-    """The addresses of those ``names`` that resolve, in an order that is the same on all hosts."""
-    addresses = []
-    for name in names:
-        with suppress(OSError):
-            addresses += sorted(addresses_of(name))
-    return addresses
+class Names:
+    """Several HOST:PORT. Every address is IP:PORT."""
 
+    def __init__(self, names: Sequence[str]) -> None:
+        self._hosts = {name: HostName(split_address(name)[0]) for name in names}
 
-def _numeric_addresses(found: Sequence[Any]) -> list[str]:
-    """Use IPv6 only if there is no IPv4 address. Otherwise one frontend would appear under two addresses."""
-    families = {family for family, *_ in found}
-    wanted = socket.AF_INET if socket.AF_INET in families else socket.AF_INET6
-    addresses = [at for family, _, _, _, at in found if family == wanted]
-    return list(
-        dict.fromkeys(f"[{at[0]}]:{at[1]}" if wanted == socket.AF_INET6 else f"{at[0]}:{at[1]}" for at in addresses)
-    )
+    async def refresh(self) -> None:
+        await asyncio.gather(*(host.refresh() for host in self._hosts.values()))
 
+    def resolve(self) -> list[str]:
+        """Look all names up, which blocks, and return `addresses`."""
+        for host in self._hosts.values():
+            host.refresh_blocking()
+        return self.addresses()
 
-def _is_numeric(name: str) -> bool:
-    try:
-        ip_address(split_address(name)[0].strip("[]"))
-    except ValueError:
-        return False
-    return True
+    def addresses(self) -> list[str]:
+        """In an order that is the same on all hosts."""
+        return list(chain.from_iterable(self.answers()))
+
+    def answers(self) -> list[list[str]]:
+        """The addresses of each name. IPv6 counts only without IPv4, or one server would have two addresses."""
+        answers = []
+        for name, host in self._hosts.items():
+            _, port = split_address(name)
+            ipv4 = [address for address in host.known if ":" not in address]
+            answers.append(sorted(join_address(address, port) for address in ipv4 or host.known))
+        return answers
+
+    def unresolved(self) -> dict[str, OSError]:
+        """The names that have no address, each with the reason."""
+        return {name: host.error for name, host in self._hosts.items() if host.error and not host.known}
 
 
 class Lookup:
-    """Tells its owner which addresses to dial, starting in `start`. Numeric addresses are not resolved."""
+    """Tells its owner which frontends to dial, starting in `start`."""
 
     def __init__(
         self, names: Sequence[str], connected: Callable[[], Collection[str]], dial: Callable[[list[str]], None]
     ) -> None:
         """``names``: HOST:PORT of the frontends. ``connected``: returns the addresses with a connection. ``dial``:
         receives all addresses that should be connected, and disconnects the others."""
-        self._found = FoundAddresses(names)
+        self._names = Names(names)
+        self._found = FoundAddresses()
         self.order = self._found.order
-        self._numeric = [name for name in names if _is_numeric(name)]
-        self._names = [name for name in names if not _is_numeric(name)]
         self._connected, self._dial = connected, dial
         self._log = RareLog(logger)
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start resolving. Call this on the event loop."""
+        """Start resolving. Call this on the event loop. Numeric addresses are dialled at once."""
         self._publish()
-        if self._names:
-            self._task = asyncio.get_running_loop().create_task(self._run())
+        self._task = asyncio.get_running_loop().create_task(self._run())
 
     def close(self) -> None:
         if self._task is not None:
@@ -79,18 +77,11 @@ class Lookup:
 
     async def _run(self) -> None:
         while True:
-            for name in self._names:
-                try:
-                    found = await asyncio.to_thread(addresses_of, name)
-                except OSError as error:
-                    self._log("name", "Cannot resolve %s: %s", name, error)
-                    found = []
-                self._found.found(name, found, clock.monotonic())
+            await self._names.refresh()
+            for name, error in self._names.unresolved().items():
+                self._log("name", "Cannot resolve %s: %s", name, error)
             self._publish()
             await asyncio.sleep(LOOKUP_INTERVAL_S)
 
     def _publish(self) -> None:
-        now = clock.monotonic()
-        for name in self._numeric:
-            self._found.found(name, [name], now)
-        self._dial(self._found.dialled(self._connected(), now))
+        self._dial(self._found.dialled(self._names.answers(), self._connected()))

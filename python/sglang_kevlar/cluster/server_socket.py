@@ -31,9 +31,8 @@ from sglang_kevlar.cluster.sockets import (
     Monitor,
     WatchedSocket,
     receive,
-    split_address,
 )
-from sglang_kevlar.config.addresses import is_loopback
+from sglang_kevlar.config.addresses import is_loopback, join_address, split_address
 from sglang_kevlar.config.keys import ClusterKey, ClusterKeyError, admit_only, limit_frames, secure_server
 
 #: Limit of connections in any state. Above it, the oldest connection without a session is closed.
@@ -73,7 +72,7 @@ class SocketRouter(WatchedSocket):
         if not address.startswith(UNIX):
             name, port = split_address(address)
             host = _interface(name)
-            endpoint = f"tcp://{host}:{port or '*'}"
+            endpoint = f"tcp://{join_address(host, port or '*')}"
             if key is None and not is_loopback(host):
                 raise ClusterKeyError(f"without a cluster key only a loopback address can be listened on, not {name}")
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()

@@ -15,7 +15,7 @@ from zmq.utils.monitor import parse_monitor_message
 
 from sglang_kevlar.cluster.protocol import MAX_FRAME_BYTES
 from sglang_kevlar.cluster.sessions.link import MAX_UNACKED_MESSAGES
-from sglang_kevlar.config.addresses import is_loopback
+from sglang_kevlar.config.addresses import is_loopback, split_address
 from sglang_kevlar.config.keys import ClusterKey, ClusterKeyError, limit_frames, secure_client
 from sglang_kevlar.runtime.processes.port_probe import NOT_LISTENING, leads_to_itself
 
@@ -70,14 +70,6 @@ class Closed:
 
 
 Arrival = Frame | Malformed | Connected | Closed
-
-
-def split_address(address: str) -> tuple[str, int]:
-    """Split ``HOST:PORT`` or ``[V6]:PORT``. A host name means its IPv4 address. Raises ValueError."""
-    host, _, port = address.rpartition(":")
-    if not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise ValueError(f"{address!r} is not HOST:PORT")
-    return host, int(port)
 
 
 class Monitor:
@@ -151,8 +143,8 @@ class Dealer(WatchedSocket):
         """
         host, endpoint = "", address
         if not address.startswith(UNIX):
-            host, port = split_address(address)
-            endpoint = f"tcp://{host}:{port}"
+            host, _ = split_address(address)
+            endpoint = f"tcp://{address}"
             if key is None and not is_loopback(host):
                 raise ClusterKeyError(f"without a cluster key only a loopback address can be joined, not {host}")
         self._keyed = key is not None

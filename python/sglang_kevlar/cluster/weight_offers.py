@@ -17,7 +17,7 @@ def ask_frontends(plan: LaunchPlan, rank: int, key: keys.ClusterKey | None) -> d
     join, listen_at = plan.join, plan.kevlar.listen
     frontends = join.frontends if join is not None else [listen_at] if listen_at is not None else []
     with zmq.Context() as context:
-        for address in lookup.resolvable(frontends):
+        for address in lookup.Names(frontends).resolve():
             message = AskWeightsMessage(session=query.session(), rank=rank)
             with suppress(query.NoReplyError, keys.ClusterKeyError, BadFrameError, ValueError):
                 reply = decode(to_group, query.ask(context, address, key, message))

@@ -9,24 +9,24 @@ import re
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
-from sglang_kevlar.config.addresses import MAX_FRONTENDS
+from sglang_kevlar.config.addresses import MAX_FRONTENDS, split_address
 
 
 def address(text: str) -> tuple[str, int]:
-    """Split ``HOST:PORT`` or ``[V6]:PORT``. Raises ValueError."""
-    host, _, port = text.rpartition(":")
-    if not _can_be_host(host) or not (port.isascii() and port.isdigit()) or not 0 < int(port) < 65536:
+    """`split_address` for an address that others must reach. Raises ValueError."""
+    host, port = split_address(text)
+    if port == 0 or not _can_be_host(host):
         raise ValueError(f"must be HOST:PORT, got {text!r}")
-    return host, int(port)
+    return host, port
 
 
 def _can_be_host(text: str) -> bool:
-    """Whether ``text`` could be resolved at all. Rejects URLs, and `front..svc` from a template with no namespace."""
+    """Whether ``text`` could be resolved at all. Rejects `front..svc` from a template with no namespace."""
     try:
         text.encode("idna")
     except UnicodeError:
         return False
-    return re.fullmatch(r"[^\s/]+", text) is not None
+    return re.search(r"\s", text) is None
 
 
 def peer_service(text: str) -> str | None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from sglang_kevlar.config.addresses import join_address
 from sglang_kevlar.config.files import read_json, read_json_if_exists, write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths, group_plan
 from sglang_kevlar.core import clock
@@ -282,7 +283,7 @@ class DeviceAgent:
         if not self._host_address:  # the first node's name may no longer resolve once that node is lost
             self._host_address = local_address.towards(node.head) or ""
         host = self._host_address or self._launch.kevlar.advertise or ""
-        return f"{f'[{host}]' if ':' in host else host}:{free_port(0, 1)}"
+        return join_address(host, free_port(0, 1))
 
 
 def main() -> None:

@@ -20,12 +20,12 @@ class Uplink:
 
     def __init__(self, plan: LaunchPlan) -> None:
         assert plan.join is not None
-        self._names = plan.join.frontends
+        self._names = lookup.Names(plan.join.frontends)
         self._key = keys.load(plan.kevlar.cluster_key_file)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._threads = ThreadPoolExecutor(MAX_FRONTENDS + 1)
         self._addresses: list[str] = []
-        self._lookup = self._threads.submit(lookup.resolvable, self._names)
+        self._lookup = self._threads.submit(self._names.resolve)
         self._pending: dict[str, Future[Orders | None]] = {}
         #: the addresses that did not reply to their last report
         self._silent: set[str] = set()
@@ -34,7 +34,7 @@ class Uplink:
         if self._lookup.done():
             self._addresses = self._lookup.result()[:MAX_FRONTENDS] or self._addresses
             self._silent.intersection_update(self._addresses)
-            self._lookup = self._threads.submit(lookup.resolvable, self._names)
+            self._lookup = self._threads.submit(self._names.resolve)
         for address in set(self._addresses).difference(self._pending):
             addressed = msgspec.structs.replace(report, obeys=address == self._leader())
             self._pending[address] = self._threads.submit(self._exchange, address, addressed)

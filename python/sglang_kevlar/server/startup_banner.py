@@ -7,6 +7,7 @@ import logging
 import shlex
 from typing import Any
 
+from sglang_kevlar.config.addresses import join_address
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.observability import dashboard
 
@@ -33,7 +34,7 @@ def log_startup_banner(server_args: Any, kevlar: KevlarArgs, manager: Any, templ
 def local_url(scheme: str, host: str, port: int) -> str:
     """The URL of a server on this host that listens at ``host``, which may stand for all addresses."""
     host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+    return f"{scheme}://{join_address(host, port)}"
 
 
 def _request(manager: Any, templates: Any) -> tuple[str, dict[str, object]]:

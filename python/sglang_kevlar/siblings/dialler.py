@@ -10,7 +10,8 @@ from collections.abc import Sequence
 import aiohttp
 import msgspec
 
-from sglang_kevlar.cluster.lookup import addresses_of
+from sglang_kevlar.cluster.lookup import Names
+from sglang_kevlar.config.addresses import join_address
 from sglang_kevlar.core import clock
 from sglang_kevlar.runtime import local_address
 from sglang_kevlar.siblings import handshake
@@ -46,10 +47,12 @@ class Dialler:
             has_tls: whether it serves TLS, as its siblings then do.
             lease_s: --lease.
         """
-        self._names = names
+        self._names = Names(names)
         self._own = own
         self._host = host
         self._port = port
+        #: the address under which this server is probably listed; empty until a route to a sibling has shown it
+        self._own_address = "" if host in _ALL_ADDRESSES else join_address(host, port)
         self._tls = _tls_without_verification() if has_tls else None
         self._lease_s = lease_s
         self._tasks: set[asyncio.Task[None]] = set()
@@ -72,29 +75,22 @@ class Dialler:
 
     async def _follow_names(self) -> None:
         while True:
-            addresses, own = await asyncio.to_thread(self._look_up)
-            self.source.neighbours.on_lookup(addresses, own, clock.monotonic())
+            await self._names.refresh()
+            addresses = self._names.addresses()
+            if self._host in _ALL_ADDRESSES and addresses and (host := local_address.towards(addresses[0])):
+                self._own_address = join_address(host, self._port)
+            self.source.neighbours.on_lookup(addresses, self._own_address, clock.monotonic())
+            self._warn_of_unresolved()
             await asyncio.sleep(LOOKUP_INTERVAL_S)
 
-    def _look_up(self) -> tuple[list[str], str]:
-        """The listed addresses, and this server's own. Links that are open outlast a failure here."""
-        addresses = []
-        for name in self._names:
-            try:
-                addresses += addresses_of(name)
-                self._unresolved_since.pop(name, None)
-            except OSError as error:
-                self._note_unresolved(name, error)
-        host: str | None = self._host
-        if host in _ALL_ADDRESSES:
-            host = local_address.towards(addresses[0]) if addresses else None
-        return addresses, f"[{host}]:{self._port}" if host and ":" in host else f"{host}:{self._port}"
-
-    def _note_unresolved(self, name: str, error: OSError) -> None:
+    def _warn_of_unresolved(self) -> None:
         now = clock.monotonic()
-        if now - self._unresolved_since.setdefault(name, now) >= UNRESOLVED_WARNING_AFTER_S:
-            self._unresolved_since[name] = float("inf")
-            logger.warning("--siblings: cannot resolve %s, so no new sibling is found: %s", name, error)
+        unresolved = self._names.unresolved()
+        self._unresolved_since = {name: self._unresolved_since.get(name, now) for name in unresolved}
+        for name, error in unresolved.items():
+            if now - self._unresolved_since[name] >= UNRESOLVED_WARNING_AFTER_S:
+                self._unresolved_since[name] = float("inf")
+                logger.warning("--siblings: cannot resolve %s, so no new sibling is found: %s", name, error)
 
     # ---- links
 

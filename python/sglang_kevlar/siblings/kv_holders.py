@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from typing import Any
 from urllib.parse import urlsplit
 
+from sglang_kevlar.config.addresses import join_address, split_address
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KV_IDENTITY
@@ -107,5 +108,6 @@ def _as_seen_from_here(endpoint: str, address: str) -> str:
     parts = urlsplit(endpoint)
     if parts.scheme != "tcp":
         raise ValueError(f"not a TCP address: {endpoint!r}")
-    is_wildcard = ip_address(parts.hostname or "").is_unspecified
-    return f"tcp://{address.rpartition(':')[0]}:{parts.port}" if is_wildcard else endpoint
+    store_host, store_port = split_address(parts.netloc)
+    server_host, _ = split_address(address)
+    return f"tcp://{join_address(server_host, store_port)}" if ip_address(store_host).is_unspecified else endpoint

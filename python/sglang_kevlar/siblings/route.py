@@ -15,6 +15,7 @@ import msgspec
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from sglang_kevlar.config.addresses import split_address
 from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.siblings import handshake
 from sglang_kevlar.siblings.connection import Connection, LinkError
@@ -166,7 +167,7 @@ def _at_host(host: str, addresses: Collection[str]) -> set[str]:
     """Those addresses that are on ``host``. A connection to any loopback address comes from the same one."""
     try:
         peer = ip_address(host)
-        listed = {address: ip_address(address.rpartition(":")[0].strip("[]")) for address in addresses}
+        listed = {address: ip_address(split_address(address)[0]) for address in addresses}
     except ValueError:
         return set()
     if isinstance(peer, IPv6Address):

@@ -25,6 +25,7 @@ import torch
 from torch.distributed import Backend, PrefixStore, rendezvous
 from torch.distributed.distributed_c10d import _new_process_group_helper
 
+from sglang_kevlar.config.addresses import join_address
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.runtime.processes.process import PARENT_ENV, die_with_parent, end_process
@@ -144,9 +145,9 @@ def _run_member(order: JoinTrainer, number: int, received: str, parent: Connecti
 
 def _join(order: JoinTrainer, rank: int) -> Any:
     """Join in the same way as trainers and SGLang, so that the keys in the trainer's store match."""
-    host = f"[{order.host}]" if ":" in order.host else order.host
+    url = f"tcp://{join_address(order.host, order.port)}"
     timeout = timedelta(seconds=order.timeout)
-    store, *_ = next(rendezvous(f"tcp://{host}:{order.port}", rank, order.world_size, timeout=timeout))
+    store, *_ = next(rendezvous(url, rank, order.world_size, timeout=timeout))
     store.set_timeout(timeout)
     within = PrefixStore(order.name, store)
     group, _ = _new_process_group_helper(

@@ -48,8 +48,8 @@ from sglang_kevlar.cluster.protocol import (
     version_of,
 )
 from sglang_kevlar.cluster.sessions.link import Ended, Joined, NotJoined
-from sglang_kevlar.cluster.sockets import split_address
 from sglang_kevlar.config import keys
+from sglang_kevlar.config.addresses import split_address
 from sglang_kevlar.config.keys import ClusterKey
 
 pytestmark = pytest.mark.gate

@@ -16,8 +16,6 @@ import pytest
 
 from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.cluster_world import (
-    LEASE,
-    SAME,
     EventRecorder,
     dialling,
     eventually,
@@ -38,7 +36,7 @@ from sglang_kevlar.cluster.protocol import (
 )
 from sglang_kevlar.cluster.server_socket import SocketRouter
 from sglang_kevlar.cluster.sessions.link import Ended, Joined, NotJoined
-from sglang_kevlar.cluster.sockets import UNIX, split_address, wait
+from sglang_kevlar.cluster.sockets import UNIX, wait
 from sglang_kevlar.config.keys import ClusterKey, ClusterKeyError
 
 pytestmark = pytest.mark.gate
@@ -255,17 +253,6 @@ def test_failed_connection_attempts_leak_no_descriptors() -> None:
             turn(dialler, until=lambda n=count: len(heard.of(NotJoined)) > n)
         # ZMQ closes descriptors asynchronously.
         turn(dialler, until=lambda: len(os.listdir("/proc/self/fd")) <= before + 10)
-
-
-@pytest.mark.parametrize("address", ["", "host", ":5", "host:", "host:x", "host:70000", "host:-1"])
-def test_invalid_addresses_are_rejected(address: str) -> None:
-    with pytest.raises(ValueError, match="is not HOST:PORT"):
-        split_address(address)
-
-
-def test_valid_addresses_are_split() -> None:
-    assert split_address("host:5") == ("host", 5) and split_address("[::1]:5") == ("[::1]", 5)
-    assert SAME.differences(SAME) == [] and LEASE > 0
 
 
 def test_a_wait_without_sockets_does_not_spin():

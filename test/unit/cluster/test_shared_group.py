@@ -22,7 +22,6 @@ from sglang_kevlar.cluster.gateway import shared_group
 from sglang_kevlar.cluster.gateway.shared_group import SharedGroup
 from sglang_kevlar.cluster.join import JoinRefusedError, ask
 from sglang_kevlar.cluster.protocol import AskMessage, AskWeightsMessage, GroupState, decode, to_group
-from sglang_kevlar.cluster.sessions import found_addresses
 from sglang_kevlar.cluster.source import GroupSessions
 from sglang_kevlar.config.configuration import Flags
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, LaunchPlan, Paths
@@ -488,7 +487,6 @@ def test_a_leaving_group_does_not_wait_for_a_frontend_that_cannot_use_it(play) -
 def test_group_follows_the_frontends_that_a_dns_name_resolves_to(play, monkeypatch) -> None:
     port, there = free_port(), ["127.0.0.3", "127.0.0.4"]
     monkeypatch.setattr(lookup, "LOOKUP_INTERVAL_S", 0.05)
-    monkeypatch.setattr(found_addresses, "STALE_ADDRESS_TTL_S", 0.5)
 
     look_up = socket.getaddrinfo
 
@@ -496,7 +494,7 @@ def test_group_follows_the_frontends_that_a_dns_name_resolves_to(play, monkeypat
         if name != "frontends":
             return look_up(name, *more, **options)
         if not there:
-            raise socket.gaierror("nobody")
+            raise socket.gaierror(socket.EAI_NONAME, "nobody")
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, port)) for host in there]
 
     async def script(w: World) -> None:
@@ -519,7 +517,7 @@ def test_group_follows_the_frontends_that_a_dns_name_resolves_to(play, monkeypat
         await w.until(lambda: w.may_change(first) and not w.may_change(second), "the first of them may change it")
         there.append("127.0.0.5")
         await joined("127.0.0.3", "127.0.0.4", "127.0.0.5")
-        there.clear()  # the DNS lookup keeps failing, or a frontend shuts down and still has requests
+        there.clear()  # the frontends shut down, and still have requests
         await asyncio.sleep(1.0)
         await joined("127.0.0.3", "127.0.0.4", "127.0.0.5")
         second.sessions.close()

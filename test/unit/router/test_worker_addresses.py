@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import socket
 from contextlib import closing
 from typing import Any
@@ -14,9 +15,8 @@ from aiohttp import web
 from kevlar_testing.fakes.mock_worker import StandIn
 from kevlar_testing.fakes.relay_world import count_to, eventually, router
 from sglang_kevlar.router.workers import addresses, monitor
-from sglang_kevlar.router.workers.host_name import HostName
 from sglang_kevlar.router.workers.http import WorkerHttp
-from sglang_kevlar.server import descriptors
+from sglang_kevlar.runtime.host_name import HostName
 
 pytestmark = pytest.mark.io
 
@@ -124,14 +124,15 @@ async def test_worker_whose_name_is_gone_finishes_its_requests_and_gets_no_more(
 
 
 async def test_name_is_not_gone_if_the_resolver_had_no_descriptor(monkeypatch) -> None:
-    def none_is_free() -> int:
+    def none_is_free(*_: Any) -> int:
         raise OSError(errno.EMFILE, "Too many open files")
 
     resolver, host = Resolver(monkeypatch), HostName("worker.test")
     assert await host.addresses() == ["127.0.0.1"]
     resolver.address, resolver.error = None, NO_SUCH_NAME
-    monkeypatch.setattr(descriptors, "lowest_free", none_is_free)
-    assert await host.addresses() == ["127.0.0.1"] and not host.is_gone
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", none_is_free)
+        assert await host.addresses() == ["127.0.0.1"] and not host.is_gone
 
 
 async def test_only_a_host_that_neither_accepts_nor_refuses_connections_is_unreachable() -> None:

@@ -29,8 +29,8 @@ from sglang_kevlar.cluster.multinode.protocol import (
 from sglang_kevlar.cluster.protocol import GroupState, StateMessage
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, Joined
-from sglang_kevlar.cluster.sockets import split_address
 from sglang_kevlar.config import keys
+from sglang_kevlar.config.addresses import bracketed, split_address
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
@@ -144,7 +144,7 @@ class Head(NodeSupervisor):
         assert self._plan.node is not None
         host, port = split_address(self._plan.node.head)[0], meeting_port(self._plan, self._group)
         self._lost = None
-        meeting = MeetingMessage(host=host, port=port, notes=self._choose_start(port))
+        meeting = MeetingMessage(host=bracketed(host), port=port, notes=self._choose_start(port))
         self._act(self._nodes.begin(meeting))
         return meeting
 

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 
 from sglang_kevlar.cluster.join_config import node_args
 from sglang_kevlar.config import address_flags, cli, command_help, given_flags, keys
+from sglang_kevlar.config.addresses import join_address
 from sglang_kevlar.config.flag_table import FLEET_ENVIRONMENT
 from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, NodeArgs, Paths
 from sglang_kevlar.core import clock
@@ -142,7 +143,7 @@ def launches(node: NodeArgs, argv: Sequence[str]) -> list[tuple[str, list[str]]]
     whole = given_flags.with_file(argv)
     kevlar, theirs = cli.split_args(argv, given_flags.in_file(argv))
     host, port = address_flags.address(node.head)
-    at = kevlar.listen or f"{host}:{port + _NEXT_PORT}"
+    at = kevlar.listen or join_address(host, port + _NEXT_PORT)
     if "worker_groups" not in cli.left_open(whole) and kevlar.worker_groups != 1:
         cli.refuse("argument --nnodes: all hosts together are one worker group; leave --worker-groups out")
     _check_key(kevlar.cluster_key_file, node.head)

@@ -22,6 +22,7 @@ from sglang.srt.distributed.device_communicators.mooncake_transfer_engine import
 from sglang.srt.environ import envs
 from sglang.srt.runtime_context import get_device, get_disagg, get_parallel, get_serving
 
+from sglang_kevlar.config.addresses import join_address
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.disaggregation.incoming import Incoming
 from sglang_kevlar.kv.disaggregation.outgoing import Outgoing
@@ -63,7 +64,7 @@ def start(scheduler: Scheduler, sends: bool, host: str, port: Callable[[], int])
         _start_mooncake(host, scheduler.server_args.disaggregation_transfer_backend == "mooncake_tcp")
     if sends:
         number = _listen(backend, host, port)
-        address = f"[{host}]:{number}" if ":" in host else f"{host}:{number}"
+        address = join_address(host, number)
         with disagg.override(disaggregation_bootstrap_port=number), get_serving().override(host=host):
             rank = _rank(scheduler, PrefillBootstrapQueue, backend)
     else:

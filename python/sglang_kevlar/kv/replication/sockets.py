@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import zmq
 
-from sglang_kevlar.config.addresses import is_loopback
+from sglang_kevlar.config.addresses import is_loopback, join_address, split_address
 from sglang_kevlar.config.keys import ClusterKey, admit_only, limit_frames, secure_client, secure_server
 from sglang_kevlar.kv.transport import TransportError
 
@@ -65,8 +65,7 @@ class Network:
         except OSError as error:
             raise TransportError(f"cannot listen on {host}: {error}") from None
         listener.setblocking(False)
-        where = f"[{address[0]}]" if family == network.AF_INET6 else address[0]
-        return TcpPort(f"tcp://{where}:{listener.getsockname()[1]}", listener.detach())
+        return TcpPort(f"tcp://{join_address(*listener.getsockname()[:2])}", listener.detach())
 
     def listen(self, port: TcpPort, largest: int) -> zmq.Socket[bytes]:
         """The store's socket on ``port``, whose descriptor it takes over. ``largest``: bytes of a message's payload."""
@@ -85,7 +84,7 @@ class Network:
         for thread in range(1, CONNECTIONS):
             _use_thread(socket, thread)
             socket.bind(_with_port(port.endpoint, "*"))
-            ports.append(int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2]))
+            ports.append(_split(socket.getsockopt_string(zmq.LAST_ENDPOINT))[1])
         return ports
 
     def dial(self, endpoint: str, unread: int = SEND_QUEUE_MESSAGES) -> zmq.Socket[bytes]:
@@ -149,7 +148,11 @@ def _use_thread(socket: zmq.Socket[bytes], thread: int) -> None:
 
 
 def _with_port(endpoint: str, port: int | str) -> str:
-    return f"{endpoint.rpartition(':')[0]}:{port}"
+    return f"tcp://{join_address(_split(endpoint)[0], port)}"
+
+
+def _split(endpoint: str) -> tuple[str, int]:
+    return split_address(endpoint.removeprefix("tcp://"))
 
 
 def _router(context: zmq.Context[zmq.Socket[bytes]], largest: int, key: ClusterKey | None) -> zmq.Socket[bytes]:

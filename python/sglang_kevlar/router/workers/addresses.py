@@ -11,7 +11,6 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.router.workers import own_trouble
-from sglang_kevlar.router.workers.host_name import HostName
 from sglang_kevlar.router.workers.http import ServerConnection, WorkerHttp
 from sglang_kevlar.router.workers.probe import (
     PROBE_INTERVAL_S,
@@ -21,6 +20,7 @@ from sglang_kevlar.router.workers.probe import (
     server_info,
 )
 from sglang_kevlar.router.workers.server_info import ServerFacts, facts_of
+from sglang_kevlar.runtime.host_name import HostName
 
 #: Interval between two lookups of a worker's host name.
 RESOLVE_INTERVAL_S = 5.0

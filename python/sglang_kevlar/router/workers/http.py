@@ -22,7 +22,7 @@ import msgspec
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.fleet import ROUTER_HEADER
 from sglang_kevlar.router.workers import tls
-from sglang_kevlar.router.workers.host_name import HostName
+from sglang_kevlar.runtime.host_name import HostName
 from sglang_kevlar.runtime.processes.port_probe import NOT_LISTENING, leads_to_itself
 from sglang_kevlar.server import descriptors
 

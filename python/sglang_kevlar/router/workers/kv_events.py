@@ -11,6 +11,7 @@ import msgspec
 import zmq
 import zmq.asyncio
 
+from sglang_kevlar.config.addresses import join_address
 from sglang_kevlar.router.workers.published_prefixes import EventBatch, PublishedPrefixes
 
 logger = logging.getLogger(__name__)
@@ -37,8 +38,8 @@ def publishers_of(url: str, described: Mapping[str, Any]) -> list[str]:
     host = urlsplit(url).hostname or ""
     if described["endpoint_host"] not in (*_ALL_ADDRESSES, host):
         return []
-    url_host, first = f"[{host}]" if ":" in host else host, described["endpoint_port_base"]
-    return [f"tcp://{url_host}:{first + rank}" for rank in range(described["dp_size"])]
+    first = described["endpoint_port_base"]
+    return [f"tcp://{join_address(host, first + rank)}" for rank in range(described["dp_size"])]
 
 
 async def follow(endpoint: str, topic: str, prompts: PublishedPrefixes) -> None:

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from sglang_kevlar.config.addresses import bracketed
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
@@ -218,7 +219,7 @@ class PdPairs:
 def _bootstrap_fields(prefill: PdChannel) -> dict[str, Any]:
     host = urlsplit(prefill.http.url).hostname or ""
     return {
-        "bootstrap_host": f"[{host}]" if ":" in host else host,
+        "bootstrap_host": bracketed(host),
         "bootstrap_port": prefill.server.bootstrap_port,
         # Not `random`: a process that seeds it would repeat the bootstrap rooms of an earlier process.
         "bootstrap_room": secrets.randbits(63),

@@ -19,8 +19,7 @@ def listeners(host: str, port: int, kevlar: KevlarArgs) -> list[Listener]:
         ("--prometheus-port", kevlar.prometheus_host, kevlar.prometheus_port),
     ]
     if kevlar.listen is not None:
-        name, number = address(kevlar.listen)
-        found.append(("--listen", name.strip("[]"), number))
+        found.append(("--listen", *address(kevlar.listen)))
     return [each for each in found if each[2]]  # the kernel chooses a port in place of 0
 
 

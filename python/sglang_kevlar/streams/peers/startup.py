@@ -14,6 +14,7 @@ from sglang_kevlar.cluster.protocol import Identity
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S
 from sglang_kevlar.config import address_flags, keys
+from sglang_kevlar.config.addresses import join_address
 from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.streams.peers.forward import UNIX
@@ -48,8 +49,7 @@ def identity_of(plan: LaunchPlan, server_args: Any) -> Identity | None:
     if keys.is_loopback(plan.host) and host != own:
         logger.warning("--host %s: frontends on other hosts cannot forward requests to this frontend", plan.host)
     certificate = server_args.ssl_certfile
-    at = f"[{host}]" if ":" in host and not host.startswith("[") else host
-    url = f"{'https' if certificate else 'http'}://{at}:{plan.port}"
+    url = f"{'https' if certificate else 'http'}://{join_address(host, plan.port)}"
     if certificate and not server_args.enable_ssl_refresh:  # a renewed certificate has another digest
         url += f"#{_digest_of(certificate)}"
     return Identity(

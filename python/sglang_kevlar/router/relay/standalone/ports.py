@@ -6,6 +6,7 @@ from typing import Any
 
 from starlette.types import ASGIApp
 
+from sglang_kevlar.config.addresses import join_address
 from sglang_kevlar.router.relay.standalone.flags import Settings
 from sglang_kevlar.server import admin_port, certificates, connections
 from sglang_kevlar.server.plugin import Service
@@ -32,5 +33,5 @@ def open_ports(app: ASGIApp, settings: Settings) -> tuple[str, list[Service]]:
     except OSError:
         listener.close()
         raise
-    scheme, host = "https" if http.ssl_certfile else "http", f"[{http.host}]" if ":" in http.host else http.host
-    return f"{scheme}://{host}:{listener.getsockname()[1]}", servers
+    scheme = "https" if http.ssl_certfile else "http"
+    return f"{scheme}://{join_address(http.host, listener.getsockname()[1])}", servers

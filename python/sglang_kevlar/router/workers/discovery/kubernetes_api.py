@@ -7,6 +7,8 @@ from pathlib import Path
 
 import msgspec
 
+from sglang_kevlar.config.addresses import join_address
+
 #: Where Kubernetes mounts the pod's service account credentials.
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
@@ -28,4 +30,4 @@ def why_not_in_cluster() -> str | None:
 
 def of_this_pod() -> Cluster:
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ.get("KUBERNETES_SERVICE_PORT", "443")
-    return Cluster(f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}", ACCOUNT)
+    return Cluster(f"https://{join_address(host, port)}", ACCOUNT)

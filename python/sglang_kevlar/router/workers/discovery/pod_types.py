@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from sglang_kevlar.config.addresses import join_address
+
 
 class Metadata(msgspec.Struct, frozen=True, rename="camel"):
     name: str = ""
@@ -43,8 +45,7 @@ class Pod(msgspec.Struct, frozen=True):
         return bool(self.status.address) and Condition("Ready", "True") in self.status.conditions
 
     def url(self, port: int) -> str:
-        address = self.status.address
-        return f"http://[{address}]:{port}" if ":" in address else f"http://{address}:{port}"
+        return f"http://{join_address(self.status.address, port)}"
 
 
 class PodList(msgspec.Struct, frozen=True):
