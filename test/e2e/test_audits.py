@@ -29,6 +29,7 @@ from kevlar_testing.e2e.corruption import (
     zero_shared_weights,
 )
 from kevlar_testing.e2e.joined import Cluster
+from kevlar_testing.e2e.marks import check_each_api_has_the_mark
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import tokens, wait_linked
 from kevlar_testing.plugins import lockstep
@@ -200,6 +201,7 @@ def test_damaged_weights_are_reported_and_a_restart_repairs_them(two_groups: Ser
     assert marked.meta_info["cached_tokens"] == 0
     assert server.log.read_text().count("Discarded the KV cache") == discards + 1
     assert "wrong answer" in marked.meta_info["kevlar"]["corruption"] and not is_healthy(marked, expected)
+    check_each_api_has_the_mark(server, "corruption")
 
     assert ctl(server, "undrain", "0").returncode == ctl(server, "restart", "1").returncode == 0
     [finding] = wait_repaired(server, earlier)

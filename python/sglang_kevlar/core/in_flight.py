@@ -120,8 +120,6 @@ class InFlight(ABC):
         self.ended = False
         #: whether this is a health probe, which asks about one group and has no latency to measure
         self.is_probe = False
-        #: why the response has ended early (`server.truncation_mark`); empty if it has not
-        self.truncated = ""
         #: when the client got its last token, or submitted the request (monotonic time)
         self.waits_since = clock.monotonic()
         #: whether tokens may come late and together, because their text could begin a stop string
@@ -179,9 +177,7 @@ class InFlight(ABC):
             correct_drafts=entry.correct_drafts,
             redirects=entry.redirects,
             recomputed_tokens=entry.recomputed_tokens,
-            approximate=entry.approximate,
-            corruption=entry.corruption,
-            truncated=self.truncated,
+            marks=dict(entry.marks),
         )
 
     def context_need(self, full_tokens: int) -> ContextNeed:

@@ -15,11 +15,12 @@ from __future__ import annotations
 
 from array import array
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from sglang_kevlar.core.evidence import Strike
 from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.marks import Mark, Marks
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.takeover_state import TakeoverState
@@ -99,10 +100,8 @@ class Entry:
     moves: int = 0
     #: tokens that were recomputed because of migrations, as the resuming groups reported
     recomputed_tokens: int = 0
-    #: why the response may differ from a failure-free one; empty if it is exact
-    approximate: str = ""
-    #: why tokens of the response may be wrong, according to an audit; empty if nothing suggests that
-    corruption: str = ""
+    #: what the client is told about the response (`core.marks`); always the same object, and no mark is ever removed
+    marks: Marks = field(default_factory=dict)
     cached_tokens: int = 0
     #: see `ResumeState`
     correct_drafts: list[int] = field(default_factory=list)
@@ -116,6 +115,14 @@ class Entry:
     was_held: bool = False
     #: the id of the weights that compute its tokens (`core.weights_name`); empty if that is unknown
     weights_id: str = ""
+
+    @property
+    def approximate(self) -> str:
+        return self.marks.get("approximate", "")
+
+    @property
+    def corruption(self) -> str:
+        return self.marks.get("corruption", "")
 
     @property
     def needed_weights_id(self) -> str:
@@ -166,8 +173,8 @@ class Journal:
         self._next_attempt = 0
         self._entries: dict[str, Entry] = {}
         self._by_wire: dict[str, Entry] = {}
-        #: ids of the entries that have `Entry.corruption`
-        self.corrupt: set[str] = set()
+        #: ids of the entries that have `Entry.marks`
+        self.marked: set[str] = set()
         #: name of the weights with which requests begin
         self.weights = CHANGING
         #: name of the other weights that groups serve during a rolling update (`weights.rolling_plan`); None at other
@@ -284,12 +291,21 @@ class Journal:
         if correct_drafts is not None:
             entry.correct_drafts = correct_drafts
 
+    def add_mark(self, entry: Entry, kind: Mark, why: str) -> None:
+        """Tell the client ``why``, which is a clause. It replaces an earlier reason of the same kind."""
+        self.add_marks(entry, {kind: why})
+
     def mark_approximate(self, entry: Entry, why: str) -> None:
-        entry.approximate = why
+        self.add_mark(entry, "approximate", why)
 
     def mark_corrupt(self, entry: Entry, why: str) -> None:
-        entry.corruption = why
-        self.corrupt.add(entry.rid)
+        self.add_mark(entry, "corruption", why)
+
+    def add_marks(self, entry: Entry, marks: Mapping[str, str]) -> None:
+        """`add_mark` for the marks that another process has given the request."""
+        if marks and self._entries.get(entry.rid) is entry:
+            entry.marks.update(marks)
+            self.marked.add(entry.rid)
 
     def note_weights_id(self, entry: Entry, weights_id: str) -> None:
         """The request's next tokens come from weights with this id."""
@@ -312,9 +328,7 @@ class Journal:
         # The strikes that would refund these migrations are lost with their frontend.
         entry.uncounted_migrations = entry.redirects
         entry.recomputed_tokens = max(entry.recomputed_tokens, state.recomputed_tokens)
-        entry.approximate = state.approximate or entry.approximate
-        if state.corruption:
-            self.mark_corrupt(entry, state.corruption)
+        self.add_marks(entry, state.marks)
         self.append_tokens(entry, tokens, recorded=True)
 
     def end_takeover(self, entry: Entry) -> None:
@@ -327,7 +341,7 @@ class Journal:
         entry = self._entries.pop(rid, None)
         if entry is not None:
             self._end_attempt(entry)
-            self.corrupt.discard(rid)
+            self.marked.discard(rid)
         return entry
 
     def running_on(self, group: int, epoch: int) -> list[Entry]:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import msgspec
 
+from sglang_kevlar.core.marks import Marks
+
 
 class TakeoverState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A request's state at one of its outputs. Each field is that of the same name in its `Entry` or `InFlight`.
+    """A request's state at one of its outputs. Each field is that of the same name in its `Entry`.
 
     An older frontend records fewer fields, so a default means "unknown", and never replaces an earlier value.
     """
@@ -20,11 +22,9 @@ class TakeoverState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     correct_drafts: list[int] = []
     redirects: int = 0
     recomputed_tokens: int = 0
-    approximate: str = ""
-    corruption: str = ""
-    truncated: str = ""
+    marks: Marks = {}
 
     @property
     def is_shown(self) -> bool:
         """Whether the client reads any of this in ``meta_info["kevlar"]``."""
-        return bool(self.redirects or self.corruption or self.truncated)
+        return bool(self.redirects or self.marks)

@@ -91,7 +91,7 @@ class Traffic(RequestHooks):
         visits = self._visits.setdefault(request, _Visits())
         visits.groups, visits.awaits_first_output = (*visits.groups, attempt.group), True
         if warning := self._warnings.get(attempt.group):
-            self._failover.journal.mark_corrupt(request.entry, warning)
+            self._failover.journal.add_mark(request.entry, "corruption", warning)
 
     def on_outputs(self, batch: Any, rows: Mapping[int, InFlight]) -> None:
         for row, request in rows.items():
@@ -180,7 +180,7 @@ class Traffic(RequestHooks):
             if visits is not None and not request.ended and is_affected(visits.groups, _first_block(request)):
                 rids.append(request.entry.rid[:RID_CHARS])
                 if warning:
-                    self._failover.journal.mark_corrupt(request.entry, warning)
+                    self._failover.journal.add_mark(request.entry, "corruption", warning)
                     if request.fast_path is not None:
                         request.fast_path.close()  # its events repeat an earlier ``meta_info``
         return rids, len(history) < HISTORY_REQUESTS or history[0].at < since

@@ -225,10 +225,11 @@ class _Hooks(RequestHooks):
         return lifecycle.features_off != before
 
     def _mark_approximate(self, entry: Entry, lifecycle: GroupLifecycle, needed: frozenset[str]) -> None:
-        if (off := lifecycle.features_off & needed) and entry.delivered and not (self._is_float32 or entry.approximate):
+        off = lifecycle.features_off & needed
+        if off and entry.delivered and not self._is_float32 and "approximate" not in entry.marks:
             why = f"{min(off)} is off in worker group {lifecycle.group}, and recomputed KV rounds differently"
             self._failover.events.approximate(entry.rid, why, first=True)
-            self._failover.journal.mark_approximate(entry, why)
+            self._failover.journal.add_mark(entry, "approximate", why)
 
 
 def _describe_limit(limit: BatchLimit, rules: BatchRules) -> str:

@@ -11,6 +11,7 @@ middleware:
 * If a stream fails later, it sends one error event in place of the rest, and no normal terminator (``[DONE]``,
   ``message_stop``, ``done``).
 * It adds a retry header to every 5xx, and OpenAI's ``error`` object to SGLang's error responses.
+* It adds the request's marks to a response (`server.response_marks`).
 * It cancels a generation endpoint once the client has disconnected or received an error.
 * It passes everything else through unchanged.
 """
@@ -32,7 +33,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
-from sglang_kevlar.server import client_errors, truncation_mark
+from sglang_kevlar.server import client_errors, response_marks
 from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import (
     EXPOSED_HEADERS,
@@ -173,8 +174,8 @@ class _GuardedResponse:
         if self._failed or self._can_fail():
             await self._fail()
             return
-        if outcome.truncated:
-            message = truncation_mark.in_message(message, outcome.truncated)
+        if outcome.marks:
+            message = self._marked(message)
         kind = message["type"]
         if kind == "http.response.start":
             self._streams = is_stream(message)
@@ -193,6 +194,12 @@ class _GuardedResponse:
             await self._response.send(message)
         else:
             await self._hold(message)
+
+    def _marked(self, message: Message) -> Message:
+        if message["type"] == "http.response.start":
+            return {**message, "headers": [each for each in message["headers"] if each[0] != b"content-length"]}
+        mark = response_marks.in_events if self._streams else response_marks.in_body
+        return {**message, "body": mark(message.get("body", b""), self._outcome.marks, skips_native=True)}
 
     async def _hold(self, message: Message) -> None:
         self._held.append(message)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.fleet import as_told_to_routers
+from sglang_kevlar.core.marks import Marks
 
 if TYPE_CHECKING:
     from sglang_kevlar.server.fast_path import FastPathStream
@@ -72,8 +73,8 @@ class RequestOutcome:
     submitted: bool = False
     #: whether the request was rejected as harmful to workers, so that it must not be relayed to one either
     is_unsafe: bool = False
-    #: why a sub-request has ended early (`server.truncation_mark`); empty if none has
-    truncated: str = ""
+    #: the marks of all sub-requests, as of the last output that the endpoint was given
+    marks: Marks = field(default_factory=dict)
     #: the error that SGLang's code was handling when it made a response with status 500
     cause: BaseException | None = None
     #: ids of the sub-requests in flight, in order (`core.dispatcher` keeps them)

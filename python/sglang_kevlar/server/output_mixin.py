@@ -15,7 +15,9 @@ from sglang.srt.runtime_context import get_observability
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.observability.events import Redirect
+from sglang_kevlar.server import response_marks
 from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.server.output_processor import SKIPPED_RID
 from sglang_kevlar.server.plugin import Rollout
 from sglang_kevlar.server.response_sink import BatchOutput, ResponseSink
@@ -96,13 +98,13 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
     async def deliver(self, batch: BatchOutput) -> None:
         """An exception at one row of the batch ends that request alone."""
         failover = self.failover
-        marked = failover.dispatcher.redirected or failover.journal.corrupt or self.rolling.in_progress
+        marked = failover.dispatcher.redirected or failover.journal.marked or self.rolling.in_progress
         marked = marked or self.has_worker_meta
         rids = batch.rids
         states = list(map(self.rid_to_state.get, rids))
         if marked and isinstance(batch, BatchEmbeddingOutput):
             for state in filter(None, states):
-                state.out_list = _CompletedOutputs(self._add_worker_fields)
+                state.out_list = _CompletedOutputs(self._complete_meta_info)
         elif marked and batch.customized_info is None:
             # SGLang calls `update_request_meta_info`, where we add our metadata, only if this field is set.
             batch.customized_info = {}
@@ -173,7 +175,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         if state is None:
             return
         entry, meta_info = self.failover.journal.get(abort.rid), state.out_list[-1]["meta_info"]
-        self._add_worker_fields(meta_info)
+        self._complete_meta_info(meta_info)
         if entry is not None and entry.delivered:
             # SGLang expects such an abort only before the first token, and reports no token counts.
             meta_info.update(prompt_tokens=entry.prompt_tokens, cached_tokens=entry.cached_tokens)
@@ -201,27 +203,31 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         except Exception as error:
             _log_skipped("trace", error)
 
-    def _add_worker_fields(self, meta_info: Json) -> None:
-        """SGLang has filled in the frontend's weight version. The request's group may have another one."""
-        if (request := self.failover.dispatcher.in_flight.get(meta_info["id"])) is None:
+    def _complete_meta_info(self, meta_info: Json) -> None:
+        request = self.failover.dispatcher.in_flight.get(meta_info["id"])
+        if request is None or request.is_relayed:
             return
+        # SGLang has filled in the frontend's weight version. The request's group may have another one.
         if (version := self.rolling.version_of(request.entry.weights)) is not None:
             meta_info["weight_version"] = version
-        if not request.is_relayed and request.worker_meta is not None:
+        if request.worker_meta is not None:
             request.worker_meta.add_to(meta_info)
+        if request.entry.redirects or request.entry.marks:
+            self._add_marks(request, meta_info)
+
+    def _add_marks(self, request: SglangRequest, meta_info: Json) -> None:
+        """Most endpoints drop ``meta_info``, so the outcome takes the marks past them, to `server.middleware`."""
+        entry = request.entry
+        has_resumed = entry.redirects and entry.delivered
+        if has_resumed and self._why_never_exact and "approximate" not in entry.marks:
+            self.failover.journal.add_mark(entry, "approximate", self._why_never_exact)
+        counts = {"redirects": entry.redirects, "recomputed_tokens": entry.recomputed_tokens}
+        response_marks.in_meta_info(meta_info, {**counts, **entry.marks})
+        if request.outcome is not None:
+            request.outcome.marks.update(entry.marks)
 
     def update_request_meta_info(
         self, meta_info: Json, state: ReqState, customized_info: Json, index: int, finish_reason: Json | None
     ) -> None:
         super().update_request_meta_info(meta_info, state, customized_info, index, finish_reason)
-        self._add_worker_fields(meta_info)
-        entry = self.failover.journal.get(meta_info["id"])
-        if entry is not None and (entry.redirects or entry.corruption):
-            meta_info["kevlar"] = {"redirects": entry.redirects, "recomputed_tokens": entry.recomputed_tokens}
-            if entry.redirects and (approximate := entry.approximate or self._why_never_exact):
-                meta_info["kevlar"]["approximate"] = approximate
-            if entry.corruption:
-                meta_info["kevlar"]["corruption"] = entry.corruption
-        request = self.failover.dispatcher.in_flight.get(meta_info["id"])
-        if request is not None and not request.is_relayed and request.truncated:
-            meta_info.setdefault("kevlar", {})["truncated"] = request.truncated
+        self._complete_meta_info(meta_info)

@@ -21,13 +21,13 @@ from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.finish_reasons import is_poison, is_refused_resume, is_refused_stream
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.marks import why_truncated
 from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.retry import Retries
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stall_reports import StallReports
 from sglang_kevlar.observability.stalls import STALL_MIN_S
-from sglang_kevlar.server import truncation_mark
 from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.in_flight import SglangRequest, TextMismatchError
 from sglang_kevlar.server.response_sink import BatchOutput, ResponseSink
@@ -181,7 +181,7 @@ class OutputProcessor:
             has_limit = request.max_new_tokens is not None
             if self._dispatcher.try_elsewhere(request, channel.lifecycle.max_context_tokens + 1, may_wait=has_limit):
                 return True
-            self._mark_truncated(channel, request, batch)
+            self._mark_truncated(channel, request)
         return self._retries.intercept(request, tokens, reason)
 
     def _outgrows(self, channel: Channel, request: SglangRequest, new_tokens: int) -> bool:
@@ -189,12 +189,10 @@ class OutputProcessor:
         output_tokens = len(entry.delivered) + new_tokens
         return self._limits.has_cut_short(limits, entry.prompt_tokens, output_tokens, request.max_new_tokens)
 
-    def _mark_truncated(self, channel: Channel, request: SglangRequest, batch: BatchOutput) -> None:
-        request.truncated = truncation_mark.why_truncated(channel.lifecycle.known.limits.max_req_len)
-        logger.warning("Request %r ends early: %s", request.entry.rid, request.truncated)
-        if request.outcome is not None:
-            request.outcome.truncated = request.truncated
-        batch.customized_info = batch.customized_info or {}  # see `OutputMixin.deliver`
+    def _mark_truncated(self, channel: Channel, request: SglangRequest) -> None:
+        why = why_truncated(channel.lifecycle.known.limits.max_req_len)
+        logger.warning("Request %r ends early: %s", request.entry.rid, why)
+        self._journal.add_mark(request.entry, "truncated", why)
 
     def _take_row(self, request: SglangRequest, batch: BatchOutput, i: int, now: float) -> None:
         """Prepare row ``i`` for SGLang's endpoint, and open the fast path for the rows after it."""

@@ -31,6 +31,7 @@ from sglang_kevlar.router.relay.resume.stream import (
 )
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.workers.server_info import facts_of
+from sglang_kevlar.server import response_marks
 
 TIMEOUT_S = 120
 #: A client would otherwise load the system's certificates, which takes longer than most requests.
@@ -118,14 +119,16 @@ class RecordingClient:
         self.received = b""
         #: the reason of each `mark_approximate`
         self.approximate: list[str] = []
+        self._marks: dict[str, str] = {}
 
     def write(self, events: bytes) -> None:
-        self.received += events
+        self.received += response_marks.in_events(events, self._marks) if self._marks else events
 
     def mark_approximate(self, why: str) -> None:
         if self.exact_only:
             raise CannotResumeError(why)
         self.approximate.append(why)
+        self._marks["approximate"] = why
 
 
 def split_events(events: bytes, event_end: bytes = b"\n\n") -> list[bytes]:

@@ -12,7 +12,6 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.context_limits import MIN_RETURN_S
 from sglang_kevlar.core.drain import RETRY_INTERVAL_S
 from sglang_kevlar.core.eligibility import MAX_REFUSALS
-from sglang_kevlar.server.outcome import RequestOutcome
 
 ARGS = KevlarArgs(worker_groups=2, hold_timeout=MIN_RETURN_S)
 LARGE, SMALL = 32_000, 6000
@@ -235,8 +234,9 @@ def test_a_response_is_marked_only_if_the_smaller_pool_has_ended_it(prompt, max_
         world.lose(0)
         world.known[0].lifecycle.stays_down = True
         await asyncio.sleep(1)
-        world.submit(prompt=prompt, max_new_tokens=max_new_tokens, outcome=(outcome := RequestOutcome()))
+        world.submit(prompt=prompt, max_new_tokens=max_new_tokens)
+        marks = world.actor.journal.get("a").marks
         await world.output(1, (world.wire(), [7, 8], "7 8 ", LENGTH))
-        assert world.text["a"] == "7 8 " and (str(SMALL + 6) in outcome.truncated) == is_marked
+        assert world.text["a"] == "7 8 " and (str(SMALL + 6) in marks.get("truncated", "")) == is_marked
 
     play(script, ARGS)

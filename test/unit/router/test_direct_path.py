@@ -92,3 +92,22 @@ async def test_an_error_event_is_never_copied_directly():
     async with worker(fail) as a, worker(counting()) as b, router(a, b, policy="round_robin") as ours:
         *events, _, _ = await through_a_socket(ours, count_to(30))
     assert tokens_in(events) == [*range(1, 31)]
+
+
+@pytest.mark.io
+async def test_a_mark_reaches_a_stream_that_is_being_copied_directly():
+    async def mark_before_the_end(asked: ReceivedRequest, write: Write) -> None:
+        await write(CHUNKED)
+        for position in range(20):
+            await write(chunk(token_event(position + 1, position)))
+            await asyncio.sleep(0.002)
+        [request] = ours.core.failover.dispatcher.in_flight.values()
+        ours.core.failover.journal.add_mark(request.entry, "corruption", "why")
+        await write(chunk(token_event(21, 20, is_last=True)))
+        await asyncio.sleep(0.02)
+        await write(chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n")
+
+    async with worker(mark_before_the_end) as a, router(a) as ours:
+        *events, _, _ = await through_a_socket(ours, count_to(21))
+    assert tokens_in(events) == [*range(1, 22)]
+    assert json.loads(events[-1].removeprefix("data: "))["meta_info"]["kevlar"] == {"corruption": "why"}

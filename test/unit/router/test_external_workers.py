@@ -509,3 +509,15 @@ def test_response_resumes_on_the_same_worker_after_a_broken_connection(tmp_path)
         assert len(servers[0].asked) == 4 and not world.events.history() and world.approximate == 0
 
     play(script, tmp_path, count=1)
+
+
+def test_the_marks_of_a_worker_that_runs_sglang_kevlar_become_the_requests_own(tmp_path) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
+        await world.serving(2)
+        servers[0].more_meta = {"kevlar": {"redirects": 0, "corruption": "why"}}
+        client = world.ask("r", [1, 2, 3], 20, group=0)
+        marks = world.actor.journal.get("r").marks
+        await world.until(client.ended.is_set)
+        assert marks == {"corruption": "why"}
+
+    play(script, tmp_path)

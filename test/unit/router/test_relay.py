@@ -638,3 +638,15 @@ async def test_min_tokens_with_a_grammar_is_dropped_or_refused(path, grammar, st
         assert [json.loads(asked.body) for asked in server.asked] == ([body] if status == 200 else [])
         await ours.ask(path, REQUESTS[path] | {"min_tokens": 9})
         assert json.loads(server.asked[-1].body)["min_tokens"] == 9
+
+
+@pytest.mark.io
+async def test_the_marks_of_the_worker_that_resumes_a_stream_join_its_counts():
+    async def marks_its_response(asked: ReceivedRequest, write: Write) -> None:
+        # The same length, so that the chunks stay valid.
+        plain, marked = b'"id": "r", "finish_reason": null, ', b'"kevlar":{"corruption":"why"},    '
+        await counting()(asked, lambda data: write(data.replace(plain, marked)))
+
+    async with worker(counting(3)) as a, worker(marks_its_response) as b, router(a, b, **IN_ORDER) as ours:
+        response = await ours.ask("/generate", count_to(8))
+        assert json.loads(response.events[-2][6:])["meta_info"]["kevlar"] == {"redirects": 1, "corruption": "why"}

@@ -12,7 +12,6 @@ from kevlar_testing.fakes.relay_world import Router, counting, eventually, respo
 from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write
 from sglang_kevlar.core.faults import FaultKind
 from sglang_kevlar.router.workers import faults
-from sglang_kevlar.server.truncation_mark import marked
 
 pytestmark = pytest.mark.io
 
@@ -126,15 +125,3 @@ async def test_a_stream_that_the_target_of_a_move_refuses_continues_where_it_was
         await (front.ask("/kevlar/groups/0/drain?grace=0") if action == "drain" else remove_first_worker(front))
         assert tokens_of(await response.end()) == [*range(1, 21)]
         assert sum(asked.path == "/generate" for asked in small.asked) == 1
-
-
-@pytest.mark.parametrize(
-    "output",
-    [
-        b'data: {"choices":[{"finish_reason":"stop","delta":{"content":"\\"finish_reason\\":\\"length\\""}}]}\n\n',
-        b'data: {"finish_reason":"length"\n\n',
-        b'[[{"finish_reason":"length"}]]',
-    ],
-)
-def test_other_output_is_not_marked(output):
-    assert marked(output, "why") == output

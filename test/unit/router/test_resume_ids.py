@@ -256,7 +256,6 @@ def test_request_with_an_unknown_field_is_replayed_or_marked_approximate():
     assert worker.bodies[-1]["text"] == PROMPT
     client = resumed(worker, GENERATE, generate({"new_parameter": False}), 2)
     assert client.approximate[0].startswith("new_parameter")
-    assert client.events[-1]["meta_info"]["kevlar"] == {"approximate": client.approximate[0]}
 
 
 def test_stream_with_hidden_states_or_unknown_per_token_data_cannot_resume():

@@ -73,9 +73,7 @@ STATE = TakeoverState(
     correct_drafts=[0, 2],
     redirects=2,
     recomputed_tokens=40,
-    approximate="KV was recomputed",
-    corruption="an audit has failed",
-    truncated="the replica is too small",
+    marks={"approximate": "KV was recomputed", "corruption": "an audit has failed", "a later kind": "why"},
 )
 
 
@@ -156,12 +154,12 @@ def test_each_field_survives_two_takeovers(name: str) -> None:
         play(script)
 
 
-@pytest.mark.parametrize("marks", [{"redirects": 1, "approximate": "why"}, {"corruption": "why"}, {"truncated": "why"}])
-def test_a_response_that_had_ended_is_replayed_with_its_marks(marks: dict[str, Any]) -> None:
+@pytest.mark.parametrize("state", [TakeoverState(redirects=1), TakeoverState(marks={"truncated": "why"})])
+def test_a_response_that_had_ended_is_replayed_with_its_marks(state: TakeoverState) -> None:
     async def script(w: World) -> None:
-        request, _ = await taken_over(w, recorded(5, TakeoverState(**marks), LENGTH))
+        request, _ = await taken_over(w, recorded(5, state, LENGTH))
         assert w.batches[0].customized_info is not None, "otherwise SGLang does not ask for our metadata"
-        assert request.outcome.truncated == marks.get("truncated", "")
+        assert request.entry.marks == state.marks
 
     play(script)
 
@@ -180,11 +178,10 @@ def test_migrations_before_a_takeover_are_reported_but_not_counted_for_the_limit
 @pytest.mark.parametrize("ipcs", [None, [], [None], ["ipc:///tmp/tokenizer"]])
 def test_outputs_that_an_older_frontend_recorded_erase_no_mark(ipcs: Any) -> None:
     older = msgspec.structs.replace(output(6), rids=["weights id w"], http_worker_ipcs=ipcs)
-    expected = msgspec.structs.replace(STATE, truncated="")
 
     async def script(w: World) -> None:
-        request, _ = await taken_over(w, recorded(5, expected), wire.encode(older))
-        assert request.takeover_state() == expected and request.entry.delivered.tolist() == [5, 6]
+        request, _ = await taken_over(w, recorded(5, STATE), wire.encode(older))
+        assert request.takeover_state() == STATE and request.entry.delivered.tolist() == [5, 6]
 
     play(script)
 
@@ -200,6 +197,6 @@ def test_a_newer_frontends_fields_are_ignored_and_a_damaged_state_is_refused() -
         batch = msgspec.structs.replace(output(5), http_worker_ipcs=[f"takeover state {state}"])
         return messages.read(wire.encode(batch))[1]
 
-    assert read('{"corruption": "why", "new": 1}').corruption == "why"
+    assert read('{"redirects": 2, "new": 1}').redirects == 2
     with pytest.raises(wire.NotEncodableError, match="the request's state"):
         read('{"redirects": "many"}')

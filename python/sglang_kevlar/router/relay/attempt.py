@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from sglang_kevlar.core import clock
@@ -11,6 +12,7 @@ from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.journal import Attempt
+from sglang_kevlar.core.marks import why_truncated
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.metrics import NoFailover
@@ -31,7 +33,7 @@ from sglang_kevlar.router.workers.faults import FaultError, ResendError
 from sglang_kevlar.router.workers.http import ServerConnection, parsed
 from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError
 from sglang_kevlar.router.workers.worker_channel import ChannelTask, WorkerChannel
-from sglang_kevlar.server import truncation_mark
+from sglang_kevlar.server import response_marks
 from sglang_kevlar.server.midstream_errors import is_stream
 
 #: A request that is not streamed shows no first token. It counts as prefilled once its worker answers a poll after
@@ -68,6 +70,8 @@ class RelayAttempt(ChannelTask):
         self._is_refusal = False
         #: whether this worker supports a shorter context than others do or did
         self._is_on_short_worker = False
+        #: whether the response is one document that is too large to buffer
+        self._is_large_body = False
 
     def _is_current(self) -> bool:
         """False once the attempt is fenced, or the request has ended."""
@@ -216,7 +220,7 @@ class RelayAttempt(ChannelTask):
         def open_direct_path(gate: FaultGate) -> None:
             nonlocal direct
             if self._why_truncated():
-                gate.marks += truncation_mark.MARKS
+                gate.marks += response_marks.LENGTH_HINTS
                 if stream.sends_faults_with_done:  # the direct path would not look for marks
                     return
             if stream.is_verbatim and prefilled is None and migration is None:
@@ -254,7 +258,12 @@ class RelayAttempt(ChannelTask):
                     return
                 why = "relay mode cannot resume a response of this route"
                 self._context.failover.journal.forbid_resume(self._entry, why)
-                self._start(status, connection, chunk := bytes(buffered))
+                chunk = bytes(buffered)
+                self._is_large_body = not streams
+                if status == 200 and self._is_large_body and self._entry.marks:
+                    chunk = response_marks.in_body(chunk, self._entry.marks)
+                    connection.headers[:] = [each for each in connection.headers if each[0] != b"content-length"]
+                self._start(status, connection, chunk)
                 buffered.clear()
             self._write(chunk)
 
@@ -283,8 +292,10 @@ class RelayAttempt(ChannelTask):
             if status == 200 and (migration := self._worker.migration) is not None:
                 migration.read_body(body)
                 body = migration.marked(body)
-            if why := self._why_truncated():
-                body = truncation_mark.marked(body, why)
+            if self._is_on_short_worker:
+                self._mark_if_truncated(body)
+            if status == 200 and self._entry.marks:
+                body = response_marks.in_body(body, self._entry.marks)
             if body is not as_sent:
                 connection.headers[:] = [
                     (name, b"%d" % len(body) if name.lower() == b"content-length" else value)
@@ -327,6 +338,7 @@ class RelayAttempt(ChannelTask):
             if difference := self._channel.server.difference(first_facts):
                 raise CannotResumeError(f"{self._channel.http.url} serves another model: {difference}")
             self._worker.event_end = stream.event_end
+            self._worker.on_marks = partial(self._context.failover.journal.add_marks, self._entry)
             await stream.resume(self._worker, self)
         self._finish()
 
@@ -341,16 +353,19 @@ class RelayAttempt(ChannelTask):
     def mark_approximate(self, why: str) -> None:
         if self._context.settings.exact_only:
             raise CannotResumeError(f"{why} (--moved-answers exact)")
-        if why != self._entry.approximate:
-            self._context.events.approximate(self._entry.rid, why, first=not self._entry.approximate)
-            self._context.failover.journal.mark_approximate(self._entry, why)
+        earlier = self._entry.marks.get("approximate")
+        if why != earlier:
+            self._context.events.approximate(self._entry.rid, why, first=earlier is None)
+            self._context.failover.journal.add_mark(self._entry, "approximate", why)
 
     # ---- output and end ------------------------------------------------------------------------------------------
 
     def _write(self, events: bytes) -> None:
         request, entry, now = self._request, self._entry, clock.monotonic()
-        if self._is_on_short_worker and (why := self._why_truncated()):
-            events = truncation_mark.marked(events, why)
+        if self._is_on_short_worker:
+            self._mark_if_truncated(events)
+        if entry.marks and not self._is_large_body:
+            events = response_marks.in_events(events, entry.marks)
         self._response.write(events, now)
         since = request.waits_since
         if entry.had_token and not entry.is_progress_presumed:
@@ -364,6 +379,10 @@ class RelayAttempt(ChannelTask):
         request.waits_since = now
         request.events += 1
 
+    def _mark_if_truncated(self, output: bytes) -> None:
+        if (why := self._why_truncated()) and response_marks.ends_by_length(output):
+            self._context.failover.journal.add_mark(self._entry, "truncated", why)
+
     def _why_truncated(self) -> str:
         """If the response ends by its length: why that is early. Empty if the request's own limit comes first."""
         request, limits = self._request, self._channel.server.limits
@@ -373,7 +392,7 @@ class RelayAttempt(ChannelTask):
         # SGLang 1.0 refuses a limit that does not fit, and 0.5 lowers it by itself.
         is_lowered = self._channel.server.is_before_1_0 and request.prompt.tokens + (limit or 0) > limits.max_req_len
         is_early = limit is None or is_lowered or self.rid in self._channel.output_limits
-        return truncation_mark.why_truncated(limits.max_req_len) if is_early else ""
+        return why_truncated(limits.max_req_len) if is_early else ""
 
     def _note_progress(self) -> None:
         self._worker.on_first_output()

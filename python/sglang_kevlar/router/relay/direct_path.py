@@ -45,6 +45,7 @@ class DirectPath:
         "_gate",
         "_is_aligned",
         "_latency",
+        "_marks",
         "_record",
         "_request",
         "_response",
@@ -64,6 +65,8 @@ class DirectPath:
         """``record`` gets the copied events. It must not change what the client gets (`RelayedStream.is_verbatim`)."""
         self._request, self._response, self._attempt, self._channel = request, request.response, attempt, channel
         self._latency, self._record, self._gate = latency, record, gate
+        #: those of the response, which the usual path writes into it; one may be added at any time
+        self._marks = request.entry.marks
         assert request.stream is not None
         #: By these a read is known to report no fault, which is cheaper than a search for the gate's marks.
         self._delta_starts = _DELTA_STARTS.get(request.stream.path)
@@ -93,6 +96,7 @@ class DirectPath:
         if not (
             was_aligned
             and is_output
+            and not self._marks
             and (self._copied or self._begin_batch(now))
             and (waited := now - self._copied_at) <= STALL_MIN_S  # the usual path reports stalls
             and self._response.write_chunks(data)

@@ -19,6 +19,7 @@ from sglang_kevlar.router.relay.resume.prompt_usage import PromptUsage
 from sglang_kevlar.router.relay.resume.usage import wants_usage
 from sglang_kevlar.router.workers.http import parsed
 from sglang_kevlar.router.workers.server_info import ServerFacts
+from sglang_kevlar.server import response_marks
 
 #: Ollama's routes report no cached tokens, and a resume prefills through them before it uses ``/generate``.
 _COUNTED_PATHS = ("/generate", "/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses")
@@ -80,15 +81,16 @@ class MigrationReport:
         return _EVENT_DATA.sub(lambda data: self.marked(data[0]), events) if self._path == "/generate" else events
 
     def marked(self, data: bytes) -> bytes:
-        """Add ``meta_info.kevlar`` to the JSON response of a ``/generate`` that was sent again from its start."""
+        """Add the failover's counts to the JSON response of a ``/generate`` that was sent again from its start."""
         response = parsed(data) if self._path == "/generate" else None
         choices = response if isinstance(response, list) else [response]
         if not all(isinstance(each, dict) and isinstance(each.get("meta_info"), dict) for each in choices):
             return data
         for choice in filter(None, choices):
-            mark = choice["meta_info"]["kevlar"] = {"redirects": self._redirects}
+            counts = {"redirects": self._redirects}
             if (usage := prompt_usage.of_meta_info(choice["meta_info"])) and usage.recomputed is not None:
-                mark["recomputed_tokens"] = usage.recomputed if self._is_counted else 0
+                counts["recomputed_tokens"] = usage.recomputed if self._is_counted else 0
+            response_marks.in_meta_info(choice["meta_info"], counts)
         return msgspec.json.encode(response)
 
     def on_resumed(self, last_output_at: float | None = None) -> None:

@@ -10,6 +10,7 @@ from typing import Any, NoReturn, TypeAlias
 import msgspec
 
 from sglang_kevlar.core.faults import Fault
+from sglang_kevlar.core.marks import Marks
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.migration_report import MigrationReport
@@ -26,6 +27,7 @@ from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError, PrefillRe
 from sglang_kevlar.router.workers.senders import is_document
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel
+from sglang_kevlar.server import response_marks
 
 Exchange: TypeAlias = AbstractAsyncContextManager[tuple[int, ServerConnection]]
 
@@ -73,6 +75,8 @@ class WorkerClient:
         self.prefill = Prompt()
         #: reads the events of `stream`; None unless the request has migrated
         self.migration: MigrationReport | None = None
+        #: gets the marks in the events of `stream`, which a resume would drop when it rebuilds them for the client
+        self.on_marks: Callable[[Marks], None] = lambda marks: None
 
     @property
     def facts(self) -> ServerFacts:
@@ -182,6 +186,8 @@ class WorkerClient:
                 self._channel.tokens += 1
                 if read_usage is not None:
                     read_usage(events)
+                if not is_probe and (marks := response_marks.of_worker_events(events)):
+                    self.on_marks(marks)
             return take(events) or None
 
         headers, encoded = JSON_HEADER + self._own_headers(), msgspec.json.encode(body)

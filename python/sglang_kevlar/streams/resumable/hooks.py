@@ -89,7 +89,6 @@ class ResumableStreamHooks(RequestHooks):
         batch.rids[0] = entry.rid
         self._failover.journal.take_over(entry, outputs_api.tokens(batch, 0), state)
         assert request.outcome is not None
-        request.truncated = request.outcome.truncated = state.truncated  # only the last output has it
         state = request.takeover_state()
         if progress.is_recorded:
             messages.write(batch, {0: progress}, {0: state})

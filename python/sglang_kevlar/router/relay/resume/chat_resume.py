@@ -111,7 +111,7 @@ class ChatResume:
             for choice in attempt.choices
             if not choice.history.is_finished
         ]
-        marked, head = events[:], history.choices[0].head
+        head = history.choices[0].head
         if attempts:
             extra_events = attempts[0].extra_events[history.extra_events :]
             events += [event if event.get("choices") else event | head for event in extra_events]
@@ -120,9 +120,6 @@ class ChatResume:
             if len(usages) < len(attempts):
                 raise CannotResumeError("the worker that resumed it reported no usage")
             events.append(head | {"choices": [], "usage": total_usage(usages)})
-        if self.progress.approximate:
-            for event in marked or events[-1:]:
-                event["kevlar"] = {"approximate": self.progress.approximate}
         return events
 
     async def _resume_choice(self, choice: DeliveredChoice) -> ChatAttempt:

@@ -282,6 +282,4 @@ class CompletionChoice(Choice):
         choice["finish_reason"], choice["matched_stop"] = finish.get("type"), finish.get("matched")
         if event.get("usage") and self.has_ids:
             event["usage"] = with_counts(event["usage"], len(self.prompt_ids or ()), len(self.tokens))
-        if finish and self.approximate:
-            event["kevlar"] = {"approximate": self.approximate}
         return event

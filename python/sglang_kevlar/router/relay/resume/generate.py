@@ -17,6 +17,7 @@ from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ResumeSe
 from sglang_kevlar.router.relay.resume.token_stream import TokenStream, params_of_sample, resumes_without_replay
 from sglang_kevlar.router.shared.worker_meta import joined
 from sglang_kevlar.router.workers.server_info import ServerFacts
+from sglang_kevlar.server import response_marks
 
 _INDEX = re.compile(rb'"index": ?(\d+)')
 _OUTPUT_LOGPROBS = ("output_token_logprobs", "output_top_logprobs", "output_token_ids_logprobs")
@@ -227,16 +228,15 @@ class GenerateChoice(Choice):
             spans = [_shifted(span, offset, count) for span in meta.get("weight_versions") or ()]
             if meta.get("weight_version") is not None:
                 meta["weight_versions"] = joined(earlier_versions, spans) if spans else self._weight_versions
-        if marks := self._marks():
-            meta["kevlar"] = marks
+        if self.redirects:
+            response_marks.in_meta_info(meta, self._failover_counts())
         return event
 
-    def _marks(self) -> Json:
-        """What failovers did to the response."""
-        marks = {name: mark for name in ("redirects", "approximate") if (mark := getattr(self, name))}
-        if self.redirects and self._recomputed_tokens is not None:
-            marks["recomputed_tokens"] = self._recomputed_tokens
-        return marks
+    def _failover_counts(self) -> Json:
+        counts = {"redirects": self.redirects}
+        if self._recomputed_tokens is not None:
+            counts["recomputed_tokens"] = self._recomputed_tokens
+        return counts
 
     def _whole_finish_reason(self, finish: Json, offset: int) -> Json:
         """A segment's finish reason, with positions that count from the choice's first token."""

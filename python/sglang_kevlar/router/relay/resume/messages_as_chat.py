@@ -194,10 +194,10 @@ class MessageEvents(ChatTranslator):
             raise CannotResumeError("the worker that resumed it sent text inside a tool call")
         yield self._delta({"type": "input_json_delta", "partial_json": text})
 
-    def finish(self, reason: str, usage: Event, mark: Event) -> Iterator[Event]:
+    def finish(self, reason: str, usage: Event) -> Iterator[Event]:
         counts = {"output_tokens": usage["completion_tokens"]}
         yield from self._close_block()
-        yield {"type": "message_delta", "delta": {"stop_reason": _STOP_REASONS[reason]}, "usage": counts} | mark
+        yield {"type": "message_delta", "delta": {"stop_reason": _STOP_REASONS[reason]}, "usage": counts}
         yield {"type": "message_stop"}
 
     def _close_block(self) -> Iterator[Event]:

@@ -121,16 +121,16 @@ class OllamaStream(TypedEventStream):
             await self.replay(worker, client, delivered)
             return
         params, text = _sampling_params(self.request, worker.facts), "".join(delivered.pieces)
-        why_approximate = ""
+        continues = False
         # A worker would miss a stop string that begins in its prompt.
         if text and not self.settings.exact_only and not sampling.Stops(params).partial_length(text):
             tokens = await worker_text.tokens_by_piece(worker, list(filter(None, delivered.pieces)))
             rest = carry_over(params, History(prompt, tokens), worker.facts)
             prompt, params = prompt + tokens, rest.params
-            why_approximate = all_reasons(chat_prompt.WHY_APPROXIMATE, rest.why_approximate)
-            client.mark_approximate(why_approximate)
+            client.mark_approximate(all_reasons(chat_prompt.WHY_APPROXIMATE, rest.why_approximate))
+            continues = True
         body = {"input_ids": prompt, "sampling_params": params, "stream": True}
-        await self._generate(worker, client, delivered, body, why_approximate)
+        await self._generate(worker, client, delivered, body, continues)
 
     async def _prompt_ids(self, worker: Worker) -> list[int] | None:
         """The prompt as this route makes it; None if ``/generate`` may not give the same response."""
@@ -149,11 +149,9 @@ class OllamaStream(TypedEventStream):
         return tokens if counted.get("prompt_eval_count") == len(tokens) else None
 
     async def _generate(
-        self, worker: Worker, client: Client, delivered: DeliveredLines, body: Mapping[str, Any], why_approximate: str
+        self, worker: Worker, client: Client, delivered: DeliveredLines, body: Mapping[str, Any], continues: bool
     ) -> None:
-        """``why_approximate``: empty for a replay. Otherwise the prompt in ``body`` ends with the delivered text."""
-        continues = bool(why_approximate)
-        mark = {"kevlar": {"approximate": why_approximate}} if continues else {}
+        """``continues``: the prompt in ``body`` ends with the delivered text. Otherwise this is a replay."""
         seen = 0
 
         def write(event: Event) -> None:
@@ -171,7 +169,7 @@ class OllamaStream(TypedEventStream):
                         seen += len(text)
                         write(delivered.next_event(text))
                     if finish:
-                        write(delivered.next_event("", done=True, done_reason="stop", **mark))
+                        write(delivered.next_event("", done=True, done_reason="stop"))
 
         await worker.stream("/generate", body, take)
         self.check_is_complete()

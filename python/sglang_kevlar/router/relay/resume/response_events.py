@@ -89,7 +89,7 @@ class ResponseEvents(ChatTranslator):
         if text:
             yield from self._delta(text)
 
-    def finish(self, reason: str, usage: Event, mark: Event) -> Iterator[Event]:
+    def finish(self, reason: str, usage: Event) -> Iterator[Event]:
         yield from self._close_item()
         cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
         counts = {
@@ -109,7 +109,7 @@ class ResponseEvents(ChatTranslator):
             response |= {"status": "incomplete", "incomplete_details": {"reason": "max_output_tokens"}}
         if response.get("text") is None and all(item["type"] == "message" for item in output):
             response["text"] = {"format": {"type": "text"}}
-        yield {"type": f"response.{response['status']}", "response": response} | mark
+        yield {"type": f"response.{response['status']}", "response": response}
 
     @property
     def _type(self) -> str:

@@ -125,9 +125,7 @@ _meta = msgspec.json.Decoder(Meta)
 _meta_or_none = msgspec.json.Decoder(Meta | None)
 _raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw])
 #: ``weight_versions`` is missing, because `worker_meta` has to know in which events the worker sends it.
-_FRONTEND_FIELDS = {*Meta.__struct_fields__, "id", "e2e_latency", "response_sent_to_client_ts", "kevlar"} - {
-    "weight_versions"
-}
+_FRONTEND_FIELDS = {*Meta.__struct_fields__, "id", "e2e_latency", "response_sent_to_client_ts"} - {"weight_versions"}
 _ids = msgspec.json.Decoder(list[int])
 _text = msgspec.json.Decoder(str)
 

@@ -8,6 +8,7 @@ from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.router.shared.worker_meta import WorkerMeta
 from sglang_kevlar.router.token_mode.resume.continuation import resumes_exactly
 from sglang_kevlar.router.token_mode.resume.messages import ApproximateOutput, WorkerFieldsOutput
+from sglang_kevlar.server import response_marks
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
 
@@ -27,10 +28,13 @@ class ExternalWorkerHooks(RequestHooks):
         if (request := failover.dispatcher.find(message.rid, channel)) is None or request.is_relayed:
             return True
         if isinstance(message, ApproximateOutput):
-            failover.events.approximate(request.entry.rid, message.why, first=not request.entry.approximate)
-            failover.journal.mark_approximate(request.entry, message.why)
+            is_first = "approximate" not in request.entry.marks
+            failover.events.approximate(request.entry.rid, message.why, first=is_first)
+            failover.journal.add_mark(request.entry, "approximate", message.why)
         else:
             if not isinstance(request.worker_meta, WorkerMeta):
                 request.worker_meta = WorkerMeta()
-            request.worker_meta.update(message.fields)
+            fields = dict(message.fields)
+            failover.journal.add_marks(request.entry, response_marks.of_worker(fields.pop(response_marks.FIELD, None)))
+            request.worker_meta.update(fields)
         return True

@@ -1,0 +1,59 @@
+"""Reads the marks of responses on every API of a real server, with the official clients where there are some."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import anthropic
+import httpx
+import openai
+
+from kevlar_testing.e2e.server import Server
+
+TOKENS = 12
+MESSAGES: Any = [{"role": "user", "content": "Hello"}]
+
+
+def check_each_api_has_the_mark(server: Server, kind: str) -> None:
+    """The server marks all responses now."""
+    found = {name: kind in marks for name, marks in (*_of_sdks(server.url), *_of_plain_http(server.url))}
+    assert found == dict.fromkeys(found, True)
+
+
+def _of_sdks(url: str) -> Iterator[tuple[str, dict[str, Any]]]:
+    with (
+        openai.OpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0) as of_openai,
+        anthropic.Anthropic(base_url=url, api_key="none", max_retries=0) as of_anthropic,
+    ):
+        model = of_openai.models.list().data[0].id
+        calls: dict[str, Any] = {
+            "chat": (of_openai.chat.completions.create, {"messages": MESSAGES, "max_tokens": TOKENS}),
+            "completions": (of_openai.completions.create, {"prompt": "Hello", "max_tokens": TOKENS}),
+            "responses": (of_openai.responses.create, {"input": "Hello", "max_output_tokens": TOKENS}),
+            "messages": (of_anthropic.messages.create, {"messages": MESSAGES, "max_tokens": TOKENS}),
+        }
+        for name, (create, fields) in calls.items():
+            yield name, getattr(create(model=model, **fields), "kevlar", {})
+            events = create(model=model, stream=True, **fields)
+            [marks] = [event.kevlar for event in events if hasattr(event, "kevlar")] or [{}]
+            yield f"{name}, streamed", marks
+
+
+def _of_plain_http(url: str) -> Iterator[tuple[str, dict[str, Any]]]:
+    model = httpx.get(f"{url}/v1/models", timeout=120).json()["data"][0]["id"]
+    options = {"model": model, "options": {"num_predict": TOKENS}}
+    bodies = {
+        "/generate": {"text": "Hello", "sampling_params": {"max_new_tokens": TOKENS}},
+        "/api/generate": options | {"prompt": "Hello"},
+        "/api/chat": options | {"messages": MESSAGES},
+    }
+    for path, body in bodies.items():
+        for stream in (False, True):
+            response = httpx.post(url + path, json=body | {"stream": stream}, timeout=120)
+            *_, line = (line for line in response.text.splitlines() if line.endswith("}"))
+            last = json.loads(line.removeprefix("data: "))
+            yield f"{path}, stream={stream}", last.get("meta_info", last).get("kevlar", {})
+    score = {"model": model, "query": "Hello", "items": ["a", "b"], "label_token_ids": [1, 2]}
+    yield "/v1/score", httpx.post(f"{url}/v1/score", json=score, timeout=120).json().get("kevlar", {})
