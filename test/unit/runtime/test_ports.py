@@ -169,7 +169,7 @@ def test_launcher_reserves_its_port_before_sglang_is_loaded(monkeypatch: pytest.
 
 
 def test_a_group_that_waits_for_its_frontend_does_not_connect_to_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sockets, "is_loopback", lambda _: True)
+    monkeypatch.setattr(sockets, "split_address", lambda _: ("127.0.0.1", 0))
     port = ephemeral_port()
     with zmq.Context() as context, pytest.raises(query.NoReplyError, match="nobody listens"):
         # ZMQ binds the connection to what follows the semicolon.
