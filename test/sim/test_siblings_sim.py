@@ -22,6 +22,7 @@ from sglang_kevlar.core.fleet import stays_as_suspect
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.stall import QuietTime
 from sglang_kevlar.core.trials import SuspectTrials
+from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.server import outcome
 from sglang_kevlar.server.fleet import _GiveBack
 from sglang_kevlar.siblings import borrower, lender
@@ -341,9 +342,9 @@ def test_a_pause_of_a_lender_leaves_no_suspects() -> None:
 def test_a_sibling_with_other_weights_gets_no_request() -> None:
     async def scenario(fleet: Fleet) -> None:
         home, _ = await fleet.start(2)
-        home.actor.groups.borrowing._weights_id = "one"
+        home.actor.groups.borrowing._identity = WeightsIdentity(fingerprint="one")
         for channel in home.actor.groups.borrowed.values():
-            channel.lifecycle.weights_id = "another"
+            channel.lifecycle.identify(fingerprint="another")
         home.kill_rank()
         fleet.send(request := fleet.new_request(10, 32), home)
         await fleet.until(lambda: request.error is not None, "the request ends")

@@ -130,8 +130,10 @@ class ConnectedGroups:
         self.router.add(ready.lifecycle, self.dp_ranks * pool_tokens, self.dp_ranks * places, adapter_slots)
         self._describe_caches(ready)
         ready.lifecycle.gpu_name = str(ready.init_info.get(GPU_NAME) or "")
-        ready.lifecycle.weights = WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING))
-        ready.lifecycle.weights_id = str(ready.init_info.get(WEIGHTS_ID) or "")
+        ready.lifecycle.identify(
+            name=WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING)),
+            fingerprint=str(ready.init_info.get(WEIGHTS_ID) or ""),
+        )
         for hook in self.hooks:
             hook.on_group_connected(channel, ready)
         # The group's counters exist from now on, so that Prometheus sees them rise from zero.
@@ -225,22 +227,22 @@ class ConnectedGroups:
         """Note whether a group that has just loaded its weights has found other files than the first such group."""
         name, first_id = self._first_weights
         if name != lifecycle.weights or not first_id:
-            first_id = lifecycle.weights_id
+            first_id = lifecycle.identity.fingerprint
             self._first_weights = lifecycle.weights, first_id
         was_known = lifecycle.has_replaced_weights
-        lifecycle.has_replaced_weights = not may_be_same(first_id, lifecycle.weights_id)
+        lifecycle.has_replaced_weights = not may_be_same(first_id, lifecycle.identity.fingerprint)
         if lifecycle.has_replaced_weights and not was_known:
             logger.warning(
                 "The model's files were replaced: %s has the weights %s instead of %s. It serves new requests, but "
                 "gets no KV and no stream of the earlier weights. `ctl weights` gives all groups the same weights.",
                 lifecycle,
-                lifecycle.weights_id,
+                lifecycle.identity.fingerprint,
                 first_id,
             )
 
     def may_serve_weights(self, weights_id: str) -> bool:
         """Whether a group has weights with this id, or is due back and may have them then."""
-        having = (channel.lifecycle.weights_id for channel in self.channels.values())
+        having = (channel.lifecycle.identity.fingerprint for channel in self.channels.values())
         return any(may_be_same(weights_id, each) for each in having) or self.any_recovers()
 
     def set_flushing(self, flushing: bool) -> None:

@@ -151,7 +151,7 @@ class Eligibility:
         if origin is None or origin in request.refused_by:
             return None
         has_name = origin.weights == self.weights_for(entry)
-        has_weights = has_name and may_be_same(entry.needed_weights_id, origin.weights_id)
+        has_weights = has_name and may_be_same(entry.needed_weights_id, origin.identity.fingerprint)
         is_sound = origin.is_up_to_date and not origin.is_updating_weights and "audit" not in origin.known.drains
         return origin if has_weights and is_sound else None
 
@@ -185,4 +185,4 @@ def _with_weights_id(entry: Entry, loads: Loads) -> Loads:
     needed = entry.needed_weights_id
     if not needed:
         return loads
-    return {group: load for group, load in loads.items() if may_be_same(needed, load.lifecycle.weights_id)}
+    return {group: load for group, load in loads.items() if may_be_same(needed, load.lifecycle.identity.fingerprint)}

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
 from sglang_kevlar.core.batch_sizes import BatchRules
@@ -21,6 +22,7 @@ from sglang_kevlar.core.prefill_time import PrefillTime
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.settings import FailoverSettings
+from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
 if TYPE_CHECKING:
@@ -64,11 +66,9 @@ class GroupLifecycle:
         self.reported_health = (False, False)
         #: the order to kill this epoch, repeated if it reports after it was declared lost
         self.kill: KillGroupMessage | None = None
-        #: name of the group's weights; `CHANGING` during an update, or if they are unknown
-        self.weights = CHANGING
-        #: their id; empty for an external worker, and for weights that cannot be identified
-        self.weights_id = ""
-        #: whether the group is loading other files, so that `weights_id` is out of date
+        #: which weights the group has
+        self.identity = WeightsIdentity()
+        #: whether the group is loading other files, so that the fingerprint in `identity` is out of date
         self.awaits_weights_id = False
         #: whether an earlier group with weights of this name had another id
         self.has_replaced_weights = False
@@ -99,8 +99,6 @@ class GroupLifecycle:
         self.has_weight_daemons = False
         #: the type of the group's GPUs; empty on a CPU, and for an external worker
         self.gpu_name = ""
-        #: the weight version that an external worker has last reported; None for other groups
-        self.weight_version: str | None = None
         #: the LoRA adapters that an external worker is known to have; empty for other groups, which all have the same
         self.adapters: set[str] = set()
         #: None in the configured layout
@@ -124,11 +122,32 @@ class GroupLifecycle:
         self.prefill_time = PrefillTime()
 
     @property
+    def weights(self) -> WeightsName:
+        """The name in `identity`; `CHANGING` during an update, or if it is unknown."""
+        return self.identity.name
+
+    @weights.setter
+    def weights(self, name: WeightsName) -> None:
+        self.identify(name=name)
+
+    def identify(
+        self, *, name: WeightsName | None = None, label: str | None = None, fingerprint: str | None = None
+    ) -> None:
+        """Note what has become known about the group's weights. None leaves a field of `identity` as it is."""
+        known = self.identity
+        self.identity = replace(
+            known,
+            name=known.name if name is None else name,
+            label=known.label if label is None else label,
+            fingerprint=known.fingerprint if fingerprint is None else fingerprint,
+        )
+
+    @property
     def exact_weights(self) -> WeightsName:
-        """The name with the id, for all that is valid only with these very weights, such as KV."""
+        """The name with the fingerprint, for all that is valid only with these very weights, such as KV."""
         if self.weights == CHANGING or self.awaits_weights_id:
             return CHANGING
-        return WeightsName(f"{self.weights} {self.weights_id}".rstrip())
+        return WeightsName(f"{self.weights} {self.identity.fingerprint}".rstrip())
 
     def worn_s(self, now: float) -> float:
         """For how much longer a failure of its ranks may be due to their reset."""

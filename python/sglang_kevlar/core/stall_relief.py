@@ -108,9 +108,9 @@ class StallRelief:
         return target
 
     def _keeps_weights(self, request: InFlight, target: GroupLoad) -> bool:
-        """External workers have no id of their weights, but they report a version."""
-        versions = {self._source.lifecycle.weight_version, target.lifecycle.weight_version} - {None}
-        return len(versions) < 2 or not request.delivered_tokens
+        return not request.delivered_tokens or not self._source.lifecycle.identity.differs_from(
+            target.lifecycle.identity
+        )
 
     def _patience_s(self, request: InFlight, target: GroupLoad) -> float:
         """How long the stall has to last before the request moves to ``target``."""

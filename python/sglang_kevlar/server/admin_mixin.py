@@ -71,7 +71,7 @@ class AdminMixin(frontend_api.TokenizerManager):
         return full_disks.find_for_start(self.paths.run_dir, ranks)
 
     def _weight_version(self, lifecycle: GroupLifecycle) -> Any:
-        version = lifecycle.weight_version or self.rolling.version_of(lifecycle.weights)
+        version = lifecycle.identity.label or self.rolling.version_of(lifecycle.weights)
         return version or self.config_value("weight_version")
 
     def _queued(self, group: int) -> int:

@@ -32,7 +32,7 @@ class GroupAdmin:
             group["grace_left_s"] = known.migrates_in(clock.monotonic())
             group["moves_in_s"] = group["grace_left_s"]  # the former name
             group["drained_by"] = sorted(known.drains)
-            group["weights_id"] = known.lifecycle.weights_id or None
+            group["weights_id"] = known.lifecycle.identity.fingerprint or None
             group["weights_replaced"] = known.lifecycle.has_replaced_weights
             outage = failover.outages.last.get(known.id)
             group["last_outage"] = None if outage is None else outage.rounded()

@@ -32,7 +32,7 @@ from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.queue_report import MAX_RESERVED_TOKENS
 from sglang_kevlar.core.stall_relief import StallRelief
-from sglang_kevlar.core.weights_name import may_be_same
+from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.siblings.protocol import Marks, Need, Return
 from sglang_kevlar.siblings.source import Sibling, SiblingGroups
@@ -73,7 +73,7 @@ class Borrower(Borrowing, RequestHooks):
         self._on_approximate = on_approximate
         self._log = RareLog(logger)
         #: of the own replica that was ready last; empty until then
-        self._weights_id = ""
+        self._identity = WeightsIdentity()
         #: of the own replica that served last; that of a sibling is taken to be the same
         self._speed: Speed | None = None
         #: the losses since an own replica was last healthy, also those of siblings that had requests of ours
@@ -198,7 +198,7 @@ class Borrower(Borrowing, RequestHooks):
 
     def why_unusable(self, sibling: Sibling) -> str:
         """Why this server does not use a replica that is lent; empty if it does."""
-        return "" if may_be_same(self._weights_id, sibling.lifecycle.weights_id) else "it has loaded other weights"
+        return "it has loaded other weights" if self._identity.differs_from(sibling.lifecycle.identity) else ""
 
     def _load_of(self, sibling: Sibling) -> GroupLoad:
         return self._groups.router.load_of(sibling.id)
@@ -227,7 +227,7 @@ class Borrower(Borrowing, RequestHooks):
     # ---- what happens ----------------------------------------------------------------------------------------------
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
-        self._weights_id = ready.lifecycle.weights_id
+        self._identity = WeightsIdentity(fingerprint=ready.lifecycle.identity.fingerprint)
 
     def on_group_lost(self, group: int, epoch: int) -> None:
         self._note_incident(self._judge.incident(group, epoch))

@@ -22,7 +22,8 @@ from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
-from sglang_kevlar.core.weights_name import AT_START, may_be_same
+from sglang_kevlar.core.weights_identity import WeightsIdentity
+from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.siblings.borrower import is_from_load
 from sglang_kevlar.siblings.protocol import (
     Cancel,
@@ -137,7 +138,7 @@ class Lender(RequestHooks):
         replica = client.replica
         if replica is None or replica.is_over or message.epoch != client.epoch or message.rid in client.requests:
             return  # the withdrawal ends the request for its borrower
-        if not may_be_same(message.weights_id, replica.weights_id):
+        if replica.identity.differs_from(WeightsIdentity(fingerprint=message.weights_id)):
             client.link.send(Return(message.rid, "it needs other weights"))
             return
         capacity = self._capacity(replica)  # before the request is in the journal
@@ -245,7 +246,7 @@ class Lender(RequestHooks):
         client.reason = ""
         places = self._load_of(replica).places
         limits = replica.known.limits
-        client.link.send(Replica(client.epoch, replica.weights_id, limits, places, *self._stores_of(channel)))
+        client.link.send(Replica(client.epoch, replica.identity.fingerprint, limits, places, *self._stores_of(channel)))
 
     def _withdraw(self, client: Client, withdrawal: Withdrawal) -> None:
         if client.replica is not None or client.reason != withdrawal.reason:

@@ -123,7 +123,7 @@ class SiblingChannel(QueuedChannel):
         engine = self._source.engine
         if not engine.is_abort(message):
             payload = engine.encode_request(message)
-            self._link.send(Request(self._lent_epoch, message.rid, self.lifecycle.weights_id, payload))
+            self._link.send(Request(self._lent_epoch, message.rid, self.lifecycle.identity.fingerprint, payload))
             return
         # The abort ends here at once, so that no client waits for a lender that hangs.
         for rid in self._source.aborted_by(message, self.lifecycle):
@@ -259,8 +259,7 @@ class SiblingGroups(GroupSource):
         sibling.limits = GroupLimits(*replica.limits)
         sibling.stored.blocks.clear()
         events = self.table.begins(sibling, {}, now)
-        sibling.lifecycle.weights = AT_START
-        sibling.lifecycle.weights_id = replica.weights_id
+        sibling.lifecycle.identify(name=AT_START, fingerprint=replica.weights_id)
         sibling.channel = SiblingChannel(sibling, sibling.lifecycle, self)
         self.act(events)
 

@@ -182,7 +182,7 @@ class ReplayingControlRequests(ControlRequests):
             )
         if isinstance(request, UpdateWeightFromDiskReqInput):
             for channel in channels.values():
-                channel.lifecycle.awaits_weights_id = bool(channel.lifecycle.weights_id)
+                channel.lifecycle.awaits_weights_id = bool(channel.lifecycle.identity.fingerprint)
         sent = super()._send(request, channels, messages)
         if weights:
             self._serve_weights(channels.values())

@@ -130,7 +130,7 @@ class WeightTransfers:
                     failed.clear()
                     why = "the weights are being changed"
                 elif reason is None:
-                    self.changes.set_weights_id(channel, donor.lifecycle.weights_id)
+                    self.changes.set_weights_id(channel, donor.lifecycle.identity.fingerprint)
                     return content, None
                 else:
                     if (message := f"worker group {donor.group}: {reason}") != why:

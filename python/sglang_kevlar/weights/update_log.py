@@ -283,7 +283,7 @@ class UpdateLog:
 
     def set_weights_id(self, channel: Channel, weights_id: str) -> None:
         """A group has loaded or copied other weights than those that it reports from its start."""
-        channel.lifecycle.weights_id = weights_id
+        channel.lifecycle.identify(fingerprint=weights_id)
         self._weights_ids[channel.group] = channel.epoch, weights_id
         self.save_groups()
 
@@ -291,11 +291,11 @@ class UpdateLog:
         """Give a group of this host the id that another frontend has set for it, if any."""
         epoch, weights_id = self._weights_ids.get(channel.group, (None, ""))
         if epoch == channel.epoch and not channel.remote:
-            channel.lifecycle.weights_id = weights_id
+            channel.lifecycle.identify(fingerprint=weights_id)
 
     def inherit_weights_id(self, channel: Channel) -> None:
         """A warm standby has taken over the updated weights of the group's previous epoch."""
-        _, weights_id = self._weights_ids.get(channel.group, (None, channel.lifecycle.weights_id))
+        _, weights_id = self._weights_ids.get(channel.group, (None, channel.lifecycle.identity.fingerprint))
         self.set_weights_id(channel, weights_id)
 
     def save_groups(self) -> None:

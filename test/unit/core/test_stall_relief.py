@@ -55,7 +55,8 @@ def test_a_stream_waits_the_longer_the_more_its_resume_risks(kind: ResumeKind, a
 def test_a_stream_does_not_leave_for_another_weight_version() -> None:
     async def script(w: World) -> None:
         await one_stream(w)
-        w.known[0].lifecycle.weight_version, w.known[1].lifecycle.weight_version = "1", "2"
+        w.known[0].lifecycle.identify(label="1")
+        w.known[1].lifecycle.identify(label="2")
         stall(w)
         assert await leaves_after_s(w) == math.inf
 

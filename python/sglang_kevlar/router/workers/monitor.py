@@ -363,7 +363,7 @@ class WorkerMonitor:
         if (model := ModelInfo.of(status, content)) is None:
             return _Reply(f"{url} returned status {status}, and not as SGLang does", is_from_proxy=True)
         if isinstance(model.weight_version, str):
-            self._worker.lifecycle.weight_version = model.weight_version
+            self._worker.lifecycle.identify(label=model.weight_version)
         return _Reply(model=model)
 
     def _judge_scheduler(self, channel: WorkerChannel, poll: WorkerPoll, now: float) -> Loss | None:

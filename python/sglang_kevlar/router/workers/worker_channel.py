@@ -89,7 +89,7 @@ class WorkerChannel(QueuedChannel):
         self.is_alive, self._ranks = epoch.is_alive, epoch.ranks
         self._is_replaced_by_proxy = epoch.is_replaced_by_proxy
         # ``/server_info`` may have the version with which the worker started. Each poll corrects that.
-        self.lifecycle.weight_version = self.server.info.get("weight_version")
+        self.lifecycle.identify(label=self.server.info.get("weight_version") or "")
         self._runs: dict[str, asyncio.Task[None]] = {}
         #: The keys in `_runs` that are no client's request, see `ChannelTask.is_request`.
         self._own_runs: dict[str, AttemptBudget] = {}

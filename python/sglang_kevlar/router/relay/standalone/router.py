@@ -113,7 +113,7 @@ class StandaloneRouter:
         for group in status["groups"]:
             if isinstance(channel := self.failover.groups.channels.get(group["id"]), WorkerChannel):
                 group["queued"] = sum(load.num_waiting_reqs for load in channel.loads)
-                group["weight_version"] = channel.lifecycle.weight_version
+                group["weight_version"] = channel.lifecycle.identity.label or None
         return status | self.integrity.status() | self.relay.modes.status("relay", {"all": self._why_relayed})
 
     def kevlar_history(self, instance: str | None, after: int) -> dict[str, Any]:

@@ -172,7 +172,7 @@ class ExternalWorkerChannel(WorkerChannel):
                 if (wire_rid := self._worker_rids.get(rid)) is not None:
                     self.abort_at_worker(wire_rid)
                 self._rows.pop(rid, None)
-                self._put_version(rid, self.lifecycle.weight_version)
+                self._put_version(rid, self.lifecycle.identity.label or None)
                 reason = message.finished_reason or {"type": "abort", "message": message.abort_message or "Aborted"}
                 self.put(AbortReq(rid=rid, finished_reason=reason))
         elif isinstance(message, FlushCacheReqInput | GetInternalStateReq):
@@ -425,7 +425,7 @@ class ExternalWorkerChannel(WorkerChannel):
     # ---- what the frontend reads ---------------------------------------------------------------------------------
 
     def _end(self, rid: str, status: int, message: str) -> None:
-        self._put_version(rid, self.lifecycle.weight_version)
+        self._put_version(rid, self.lifecycle.identity.label or None)
         self._add(batches.ended(rid, status, message))
 
     def _add(self, row: Row) -> None:
