@@ -105,7 +105,7 @@ class _Exchange:
         self._server = 0
         #: index of the server that began the response
         self._origin: int | None = None
-        #: the server's request id; None until the response has begun
+        #: the stream's id, a secret that no error may show; None until the response has begun
         self.rid: str | None = None
         self._is_sse = False
         self._last_id = ""
@@ -169,7 +169,7 @@ class _Exchange:
         status = response.status_code
         if status == 200:
             if response.headers.get(RID_HEADER) != self.rid:
-                raise ResumeError(f"the server responded with a different request than {self.rid}", status)
+                raise ResumeError("the server responded with a different request", status)
             self._partial, self._partial_line = b"", []
             self._lines_to_skip = self._lines
             return None
@@ -180,7 +180,7 @@ class _Exchange:
             else None
         )
         if delay is None:
-            raise ResumeError(f"request {self.rid} was interrupted and cannot be resumed: {status}: {message}", status)
+            raise ResumeError(f"the request was interrupted and cannot be resumed: {status}: {message}", status)
         return delay
 
     def feed(self, chunk: bytes) -> bytes:

@@ -133,6 +133,10 @@ def test_a_stream_is_aborted_if_its_client_never_reconnects(server: Server) -> N
     assert gone.status_code == 410 and "--stream-retention" in gone.json()["error"]["message"]
     with streamed(server, "left", 20_000) as again:
         assert again.status_code == 410
+    log = server.log.read_text()
+    assert f"/kevlar/requests/{rid[:6]}.../stream" in log
+    for shown in (log, *(httpx.get(f"{server.url}{path}").text for path in ("/kevlar/status", "/metrics"))):
+        assert rid not in shown
 
 
 @pytest.mark.timeout(300)

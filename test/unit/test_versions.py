@@ -73,7 +73,7 @@ ShadowTarget name epoch endpoints
 #: By name too, but under `PEER_VERSION`.
 BETWEEN_PEERS = """
 HttpRequest method path query headers body root_path
-opened rid principal key before request
+opened rid principal stream_id key before request
 yielded rid principal number offset messages
 ended rid principal failure
 alone rid principal why

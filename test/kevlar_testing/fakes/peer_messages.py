@@ -24,7 +24,14 @@ def http(body: bytes = b"{}", path: str = "/generate", **changes: Any) -> HttpRe
 def opened(
     rid: str, key: str | None = None, principal: str = P, before: Any = (), body: bytes = b"{}"
 ) -> OpenedMessage:
-    return OpenedMessage(rid=rid, principal=principal, key=key or f"key-{rid}", before=list(before), request=http(body))
+    return OpenedMessage(
+        rid=rid,
+        principal=principal,
+        stream_id=f"id-{rid}",
+        key=key or f"key-{rid}",
+        before=list(before),
+        request=http(body),
+    )
 
 
 def yielded(rid: str, number: int, offset: int, message: bytes = b"m", principal: str = P) -> YieldedMessage:

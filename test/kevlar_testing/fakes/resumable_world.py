@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -19,16 +20,21 @@ from sglang_kevlar.streams.resumable import endpoints
 from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.resumable.run import Run
+from sglang_kevlar.streams.resumable.stream_id import rid_of
 
 KEY = {"Idempotency-Key": "k"}
 MIB = 1 << 20
 
 
 class World:
-    """An endpoint ``/generate`` that streams what it is given with `put`, and the app around it."""
+    """An endpoint ``/generate`` that streams what it is given with `put`, and the app around it.
+
+    Its streams get the ids r, r1, r2 and so on.
+    """
 
     def __init__(self, retention: float = 60.0, memory: int = MIB) -> None:
         self.runs = ResumableStreams(retention, memory)
+        self.runs.new_id = (f"r{number or ''}" for number in itertools.count()).__next__
         self.started = 0
         self.aborted = 0
         self.ended = 0
@@ -100,8 +106,8 @@ class World:
         return Exchange(self.app, "POST", "/generate", body, headers, read)
 
     def closed(self) -> bool:
-        """Whether request r is running but can no longer be resumed."""
-        run = self.runs.find_rid("", "r")
+        """Whether stream r is running but can no longer be resumed."""
+        run = self.runs.find_rid("", rid_of("r"))
         return isinstance(run, Run) and run.retained.closed is not None
 
     def get(self, path: str, **headers: str) -> Exchange:

@@ -144,7 +144,9 @@ class SimFrontend:
         self.directory.started(run.rid, run.identity, run.lineage)
         principal, key = run.identity
         before = list(run.lineage.before)
-        self.publish(OpenedMessage(rid=run.rid, principal=principal, key=key, before=before, request=REQUEST))
+        self.publish(
+            OpenedMessage(rid=run.rid, principal=principal, stream_id="", key=key, before=before, request=REQUEST)
+        )
         return run
 
     def adopt(self, found: Adopt) -> SimRun:

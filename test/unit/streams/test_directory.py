@@ -265,7 +265,9 @@ class Frontend:
         if self.run is None and isinstance(self.directory.find((P, "k"), None, P, None, 100.0), NotFound):
             name = self.directory.name
             self.run = self.directory.started(f"r-{name}", (P, "k"))
-            self.publish(OpenedMessage(rid=self.run.rid, principal=P, key="k", request=opened("x").request))
+            self.publish(
+                OpenedMessage(rid=self.run.rid, principal=P, stream_id="", key="k", request=opened("x").request)
+            )
             self.position = self.publish(yielded(self.run.rid, 0, 1))
 
     def take(self, peer: Frontend) -> None:

@@ -70,7 +70,7 @@ class World:
         self.records.arrived(name, [TakenMessage(count=count)])
 
     def begin(self, rid: str = "r", key: tuple[str, str] = K, **request: Any) -> Any:
-        return self.records.begin(rid, key, None, http(**request))
+        return self.records.begin(rid, f"id-{rid}", key, None, http(**request))
 
     def find(self, key: tuple[str, str] = K) -> Any:
         return self.records.directory.find(key, None, key[0], None, 1e9)

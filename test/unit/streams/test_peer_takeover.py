@@ -24,6 +24,7 @@ from sglang_kevlar.streams.peers import records as records_module
 from sglang_kevlar.streams.peers.forward import FORWARDED
 from sglang_kevlar.streams.peers.startup import identity_of
 from sglang_kevlar.streams.resumable.lineage import EventId
+from sglang_kevlar.streams.resumable.stream_id import rid_of
 
 pytestmark = pytest.mark.gate
 
@@ -131,6 +132,28 @@ def test_every_frontend_checks_the_principal():
     play(script)
 
 
+def test_only_its_id_opens_a_stream_at_any_frontend_also_after_an_adoption():
+    async def script(c: Cluster) -> None:
+        say(c, "a", *WORDS, None)
+        first = await c.answer("a", body={"rid": "mine"})
+        stream_id = first.headers["x-kevlar-request-id"]
+
+        async def check(name: str) -> None:
+            url = f"{c[name].url}/kevlar/requests"
+            for guess in ("mine", rid_of(stream_id)):
+                assert (await c.client.get(f"{url}/{guess}/stream")).status_code == 404
+            own = await c.client.get(f"{url}/{stream_id}/stream")
+            assert own.content == first.content and own.headers["x-kevlar-request-id"] == stream_id
+
+        await check("a")
+        await check("b")
+        await c.lose("a")
+        c["b"].records.directory._missing.clear()  # or else an unknown stream gets 503 for a while
+        await check("b")
+
+    play(script)
+
+
 def test_request_that_no_frontend_has_is_not_found():
     async def script(c: Cluster) -> None:
         for name in "ab":
@@ -176,7 +199,7 @@ def test_forwarded_request_is_not_forwarded_again():
         c["a"].runs.abandon("", record.opened.rid, "a test")
         source.records["", record.opened.rid] = record
         source.by_key["", "k"] = ("", record.opened.rid)
-        answer = await c.answer("a", x_kevlar_request_id=record.opened.rid)
+        answer = await c.answer("a", x_kevlar_request_id=record.opened.stream_id)
         assert answer.status_code in (404, 409, 503)
 
     play(script)
@@ -272,7 +295,7 @@ def test_batch_with_delivered_output_is_refused_with_the_reason():
             await c.lose("a")
         answer = await c.answer("b", body={"n": 2})
         assert answer.status_code == 409 and "a batch, or several choices" in answer.text
-        assert response.headers["x-kevlar-request-id"] in answer.text and not c["b"].started
+        assert rid_of(response.headers["x-kevlar-request-id"]) in answer.text and not c["b"].started
 
     play(script)
 

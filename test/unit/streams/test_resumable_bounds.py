@@ -14,14 +14,14 @@ from sglang_kevlar.streams.resumable.retention import MAX_STREAMS, REQUEST_OVERH
 
 def test_request_is_aborted_if_no_client_reconnects() -> None:
     async def test(world: World) -> None:
-        first = world.post(b'{"rid": "r"}')
+        first = world.post()
         world.put("a")
         await first.until(events(1))
         await asyncio.sleep(0.3)
         assert world.aborted == 0  # while its client is connected
         await first.leave()
         await until(lambda: world.aborted == 1)
-        for gone in (world.get("r"), world.get("r/stream"), world.post(b'{"rid": "r"}')):
+        for gone in (world.get("r"), world.get("r/stream"), world.post()):
             await gone.end()
             assert gone.status == 410 and "--stream-retention" in gone.message
         assert world.started == 1 and world.runs.requests.used == 0
@@ -32,7 +32,7 @@ def test_request_is_aborted_if_no_client_reconnects() -> None:
 def test_finished_stream_is_retained_for_the_retention_period() -> None:
     async def test(world: World) -> None:
         world.put("a", None)
-        await world.post(b'{"rid": "r"}').end()
+        await world.post().end()
         assert (await world.get("r").end()).status == 200
         world.runs.requests.retention = 0.0
         await until(lambda: len(world.runs.requests) == 0)
@@ -71,12 +71,12 @@ def test_stalled_client_does_not_pin_a_finished_log_forever(monkeypatch: pytest.
     monkeypatch.setattr(run_module, "MAX_CHUNK_BYTES", 1)
 
     async def test(world: World) -> None:
-        slow = world.post(b'{"rid": "r"}', read=1)
+        slow = world.post(read=1)
         world.put("a", "b", None)
         await until(lambda: world.ended == 1 and len(world.runs.requests) == 0)
         assert world.runs.requests.used == 0
         slow.read(10)
-        with pytest.raises(Exception, match="r: it expired"):
+        with pytest.raises(Exception, match=": it expired"):
             await slow.end()
         assert not slow.complete
 
@@ -90,12 +90,12 @@ def big(number: int) -> str:
 
 def test_request_whose_log_does_not_fit_continues_but_is_not_resumable() -> None:
     async def test(world: World) -> None:
-        fast, slow = world.post(b'{"rid": "r"}'), world.post(b'{"rid": "r"}', read=0)
+        fast, slow = world.post(), world.post(read=0)
         for i in range(40):
             world.put(big(i))
         world.put(None)
         await until(world.closed)
-        late = await world.post(b'{"rid": "r"}').end()
+        late = await world.post().end()
         assert late.status == 410 and "--stream-memory" in late.message
         new = await world.post(headers={"Idempotency-Key": "new"}).end()
         assert new.status == 503 and new.headers["retry-after"] and "--stream-memory" in new.message
@@ -119,7 +119,7 @@ def test_request_whose_log_does_not_fit_continues_but_is_not_resumable() -> None
 
 def test_closed_stream_is_aborted_with_its_last_client() -> None:
     async def test(world: World) -> None:
-        first = world.post(b'{"rid": "r"}')
+        first = world.post()
         for i in range(10):
             world.put(big(i))
         await until(world.closed)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import time
 from typing import Any
 
 import pytest
@@ -14,7 +12,6 @@ from kevlar_testing.fakes.resumable_world import KEY, World, events, play, until
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server.outcome import outcome_of
-from sglang_kevlar.streams.resumable import middleware
 from sglang_kevlar.upstream.adapter import http_api
 
 
@@ -34,10 +31,10 @@ def test_request_without_the_header_is_not_retained() -> None:
 def test_event_ids_count_tokens_and_events_per_token() -> None:
     async def test(world: World) -> None:
         world.put("a", "b", "c", None)
-        response = await world.post(b'{"rid": "mine"}').end()
-        assert response.rid == "mine" and response.status == 200
-        assert response.ids == ["mine:1.0", "mine:1.1", "mine:2.0", "mine:3.0", "mine:3.1", "mine:3.2"]
-        assert response.events[-1] == b"id: mine:3.2\ndata: [DONE]\n\n"
+        response = await world.post().end()
+        assert response.rid == "r" and response.status == 200
+        assert response.ids == ["r:1.0", "r:1.1", "r:2.0", "r:3.0", "r:3.1", "r:3.2"]
+        assert response.events[-1] == b"id: r:3.2\ndata: [DONE]\n\n"
 
     play(test)
 
@@ -89,11 +86,11 @@ def test_json_lines_have_no_ids_and_are_resent_from_the_start() -> None:
 def test_a_key_belongs_to_one_request() -> None:
     async def test(world: World) -> None:
         world.put("a", None)
-        rid = (await world.post().end()).rid
+        await world.post().end()
         other = await world.post(b'{"x": 1}').end()
         assert other.status == 422 and "another request" in other.message
         wrong = await world.post(headers={**KEY, "X-Kevlar-Request-Id": "other"}).end()
-        assert wrong.status == 409 and rid in wrong.message
+        assert wrong.status == 409 and "another stream" in wrong.message
         assert world.started == 1
 
     play(test)
@@ -132,7 +129,7 @@ def test_event_source_that_has_all_events_gets_204() -> None:
     """An EventSource reconnects after the end of a stream, with its last event id, until it gets a 204."""
 
     async def test(world: World) -> None:
-        first = world.post(b'{"rid": "r"}')
+        first = world.post()
         world.put("a")
         await first.until(events(2))
         running = world.get("r/stream", Last_Event_ID=first.ids[-1])
@@ -146,13 +143,13 @@ def test_event_source_that_has_all_events_gets_204() -> None:
         assert before.status == 200 and before.events == first.events[-1:]
         for again in (
             world.get("r/stream", Last_Event_ID=last),
-            world.post(b'{"rid": "r"}', {**KEY, "Last-Event-ID": last}),
+            world.post(headers={**KEY, "Last-Event-ID": last}),
         ):
             await again.end()
             assert again.status == 204 and again.body == b"" and again.complete and again.rid == "r"
             assert "content-length" not in again.headers and again.headers["cache-control"] == "no-store"
         # A client that names the request was disconnected while reading, and resumes the same response.
-        resumed = await world.post(b'{"rid": "r"}', {**KEY, "Last-Event-ID": last, "X-Kevlar-Request-Id": "r"}).end()
+        resumed = await world.post(headers={**KEY, "Last-Event-ID": last, "X-Kevlar-Request-Id": "r"}).end()
         assert resumed.status == 200 and resumed.headers == first.headers and resumed.events == []
 
     play(test)
@@ -161,27 +158,27 @@ def test_event_source_that_has_all_events_gets_204() -> None:
 def test_errors_have_the_openai_format_and_disable_client_retries() -> None:
     async def test(world: World) -> None:
         missing = await world.get("r").end()
-        message = "no request r is known here"
+        message = "no stream with this id is known here: use the X-Kevlar-Request-Id of its response"
         assert missing.json() == {
             "error": {"message": message, "type": "invalid_request_error", "param": None, "code": 404}
         }
         assert missing.headers["x-should-retry"] == "false"
         # The OpenAI and Anthropic clients retry a 409 by default.
         world.put("a", None)
-        rid = (await world.post().end()).rid
+        await world.post().end()
         taken = await world.post(headers={**KEY, "X-Kevlar-Request-Id": "other"}).end()
         assert taken.status == 409 and taken.headers["x-should-retry"] == "false"
-        assert rid in taken.json()["error"]["message"] == taken.json()["message"]
+        assert "another stream" in taken.json()["error"]["message"] == taken.json()["message"]
 
     play(test)
 
 
 @pytest.mark.parametrize("rid", ["", "a b", "a/b", "a\\n", "x" * 129])
-def test_malformed_rid_is_rejected(rid: str) -> None:
+def test_rid_is_left_to_the_endpoint(rid: str) -> None:
     async def test(world: World) -> None:
+        world.put("a", None)
         response = await world.post(b'{"rid": "%s"}' % rid.encode()).end()
-        assert response.status == 400 and "rid" in response.message
-        assert world.started == 0
+        assert response.status == 200 and response.rid == "r"
 
     play(test)
 
@@ -196,15 +193,14 @@ def test_invalid_body_is_left_to_the_endpoint_to_reject(body: bytes) -> None:
     play(test)
 
 
-def test_rid_cannot_be_reused_under_another_key() -> None:
+def test_requests_with_the_same_rid_and_different_keys_are_separate_streams() -> None:
     async def test(world: World) -> None:
-        first = world.post(b'{"rid": "r"}')
-        world.put("a")
-        await first.until(events(1))
-        second = await world.post(b'{"rid": "r"}', {"Idempotency-Key": "other"}).end()
-        assert second.status == 409 and "another Idempotency-Key" in second.message
-        world.put(None)
-        await first.end()
+        world.put("a", None, "b", None)
+        first = await world.post(b'{"rid": "same"}').end()
+        second = await world.post(b'{"rid": "same"}', {"Idempotency-Key": "other"}).end()
+        assert b"data: a" in first.body and b"data: b" in second.body
+        for response in (first, second):
+            assert (await world.get(f"{response.rid}/stream").end()).body == response.body
 
     play(test)
 
@@ -238,11 +234,11 @@ def test_resuming_an_unknown_request_never_starts_it() -> None:
 )
 def test_last_event_id_is_validated(last_id: str, status: int) -> None:
     async def test(world: World) -> None:
-        first = world.post(b'{"rid": "r"}')
+        first = world.post()
         world.put("a", "b")
         await first.until(events(3))
         for again in (
-            world.post(b'{"rid": "r"}', {**KEY, "Last-Event-ID": last_id}),
+            world.post(headers={**KEY, "Last-Event-ID": last_id}),
             world.get("r/stream", Last_Event_ID=last_id),
         ):
             if status == 200:
@@ -264,7 +260,7 @@ def test_last_event_id_is_validated(last_id: str, status: int) -> None:
 def test_stream_resumes_from_a_position(start: str, expected: int) -> None:
     async def test(world: World) -> None:
         world.put("a", "b", "c", None)
-        whole = await world.post(b'{"rid": "r"}').end()
+        whole = await world.post().end()
         part = await world.get(f"r/stream?from={start}").end()
         if expected >= 400:
             assert part.status == expected
@@ -276,7 +272,7 @@ def test_stream_resumes_from_a_position(start: str, expected: int) -> None:
 
 def test_state_endpoint_describes_the_stream() -> None:
     async def test(world: World) -> None:
-        first = world.post(b'{"rid": "r"}')
+        first = world.post()
         world.put("a", "b")
         await first.until(events(3))
         running = (await world.get("r").end()).json()
@@ -303,13 +299,13 @@ def test_streams_are_private_to_their_principal() -> None:
     async def test(world: World) -> None:
         one, other = {"Authorization": "Bearer one"}, {"Authorization": "Bearer other"}
         world.put("a", None)
-        first = await world.post(b'{"rid": "r"}', {**KEY, **one}).end()
+        first = await world.post(headers={**KEY, **one}).end()
         for authorization in ("Bearer other", "", "Basic one"):
             for path in ("r", "r/stream"):
                 assert (await world.get(path, Authorization=authorization).end()).status == 404
         assert (await world.get("r/stream", Authorization="bearer one").end()).body == first.body
         world.put("b", None)
-        second = await world.post(b'{"rid": "r"}', {**KEY, **other}).end()
+        second = await world.post(headers={**KEY, **other}).end()
         assert world.started == 2 and second.body != first.body
 
     play(test)
@@ -322,12 +318,12 @@ def test_api_key_is_checked_first() -> None:
         http_api.check_keys(world.app, api_key="user", admin_api_key=None)
         world.put("a", None)
         right, wrong = {"Authorization": "Bearer user"}, {"Authorization": "Bearer other"}
-        first = await world.post(b'{"rid": "r"}', {**KEY, **right}).end()
+        first = await world.post(headers={**KEY, **right}).end()
         assert first.status == 200
         for headers in ({}, wrong):
             for path in ("r", "r/stream"):
                 assert (await world.get(path, **headers).end()).status == 401
-            assert (await world.post(b'{"rid": "r"}', {**KEY, **headers}).end()).status == 401
+            assert (await world.post(headers={**KEY, **headers}).end()).status == 401
         assert (await world.get("r/stream", **right).end()).body == first.body
         assert world.started == 1
 
@@ -362,10 +358,10 @@ def test_error_responses_are_not_retained() -> None:
 def test_a_failure_in_the_stream_is_an_event_with_an_id() -> None:
     async def test(world: World) -> None:
         world.put("a", Failure(500, "request r cannot be continued", "not_continuable"), None)
-        response = await world.post(b'{"rid": "r"}').end()
+        response = await world.post().end()
         assert b"cannot be continued" in response.events[-1] and b"[DONE]" not in response.body
         assert response.ids[-1] == "r:2.0"
-        again = await world.post(b'{"rid": "r"}', {**KEY, "Last-Event-ID": "r:1.1"}).end()
+        again = await world.post(headers={**KEY, "Last-Event-ID": "r:1.1"}).end()
         assert again.events == response.events[-1:]
 
     play(test)
@@ -373,31 +369,14 @@ def test_a_failure_in_the_stream_is_an_event_with_an_id() -> None:
 
 def test_endpoint_failure_mid_response_truncates_client_responses() -> None:
     async def test(world: World) -> None:
-        first = world.post(b'{"rid": "r"}')
+        first = world.post()
         world.put("a")
         await first.until(events(2))
         world.put(ValueError("bug"))
         with pytest.raises(Exception, match=r"bug|failed mid-response"):
             await first.end()
         assert not first.complete
-        gone = await world.post(b'{"rid": "r"}').end()
+        gone = await world.post().end()
         assert gone.status == 410 and "failed mid-response" in gone.message
 
     play(test)
-
-
-def test_rid_is_found_without_decoding_the_whole_body() -> None:
-    ids = list(range(300_000))
-    body = json.dumps({"input_ids": ids, "rid": "chosen"}).encode()
-
-    def cost(function: Any) -> float:
-        times = []
-        for _ in range(5):
-            began = time.thread_time()
-            assert function(body) in ("chosen", {"input_ids": ids, "rid": "chosen"})
-            times.append(time.thread_time() - began)
-        return min(times)
-
-    assert 2 * cost(middleware._rid) < cost(json.loads)
-    assert middleware._rid(b'{"temperature": NaN, "rid": "chosen"}') == "chosen"
-    assert len(middleware._rid(b'{"rid": 5}')) == len(middleware._rid(b"no json")) == 32

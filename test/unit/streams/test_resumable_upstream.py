@@ -22,6 +22,7 @@ from sglang_kevlar.streams.peers.protocol import HttpRequest
 from sglang_kevlar.streams.resumable import registry
 from sglang_kevlar.streams.resumable.lineage import Lineage
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
+from sglang_kevlar.streams.resumable.stream_id import rid_of
 
 pytestmark = pytest.mark.gate
 
@@ -162,7 +163,7 @@ class Recording:
         self.ends = 0
         self.lineage = Lineage("t")
 
-    def begin(self, rid: str, identity: Any, lineage: Any, request: HttpRequest) -> Recording:
+    def begin(self, rid: str, stream_id: str, identity: Any, lineage: Any, request: HttpRequest) -> Recording:
         assert self.request is None and lineage is None
         self.request = request
         return self
@@ -231,10 +232,12 @@ def test_replay_of_the_same_outputs_sends_the_same_events(case: str, stream: boo
     assert record.request is not None and record.request.body == body_of(case, stream)
     assert record.ends == 1 and record.outputs
     again = serve(Replayer(record.outputs), once, Recording())
-    assert timeless(again.body) == timeless(first.body)
+    assert timeless(again.body).replace(again.rid.encode(), first.rid.encode()) == timeless(first.body)
     if stream and case not in ("/api/chat", "/api/generate"):
         assert len(first.ids) == len(set(first.ids)) > 2
-        positions = [tuple(map(int, each.removeprefix("r:").removesuffix("~t").split("."))) for each in first.ids]
+        positions = [
+            tuple(map(int, each.removeprefix(f"{first.rid}:").removesuffix("~t").split("."))) for each in first.ids
+        ]
         assert positions == sorted(positions)
 
 
@@ -334,18 +337,19 @@ def test_unrecorded_output_is_not_delivered(fails: int) -> None:
     assert record.ends == 1
 
 
-def test_generation_request_has_the_id_of_the_http_request() -> None:
-    async def requests(app: Any, runs: ResumableStreams) -> list[str]:
+def test_generation_request_has_the_streams_rid_unless_its_client_chose_one() -> None:
+    async def requests(app: Any, runs: ResumableStreams) -> str:
         body = json.dumps(REQUESTS["/v1/chat/completions"] | {"stream": True}).encode()
         one = await Exchange(app, "POST", "/v1/chat/completions", body, {"Idempotency-Key": "a"}).end()
         body = json.dumps({"text": ["a", "b"], "rid": ["x", "y"], "stream": True}).encode()
         batch = await Exchange(app, "POST", "/generate", body, {"Idempotency-Key": "b"}).end()
-        return [one.rid, batch.rid]
+        await post(app, "/generate").end()
+        assert [run.generation_rid for run in runs._runs.values()] == [rid_of(one.rid), rid_of(batch.rid), "r"]
+        return one.rid
 
     manager = Speaker(["Hello"], 1)
-    one, batch = serve(manager, requests)
-    assert manager.rids == [one, ["x", "y"]]
-    assert batch not in ("x", "y")
+    stream_id = serve(manager, requests)
+    assert manager.rids == [rid_of(stream_id), ["x", "y"], "r"]
 
 
 def test_failures_use_the_error_format_of_each_endpoint() -> None:

@@ -24,7 +24,6 @@ from sglang_kevlar.streams.resumable.retention import (
     NoCapacityError,
     RetainedStream,
     Retention,
-    RidTakenError,
 )
 from sglang_kevlar.streams.resumable.sse import BadEventIdError, Splitter, event_id, parse_id, parse_position, with_id
 
@@ -175,8 +174,6 @@ def test_principals_do_not_see_each_other() -> None:
     assert requests.find("b", "key") is None and requests.find_rid("b", "rid") is None
     other = requests.add("b", "key", "rid", b"", 0, 0)
     assert requests.find("a", "key") is one and requests.find_rid("b", "rid") is other
-    with pytest.raises(RidTakenError):
-        requests.add("a", "another", "rid", b"", 0, 0)
 
 
 def test_forgotten_key_is_reusable_and_dropped_stream_leaves_a_tombstone() -> None:

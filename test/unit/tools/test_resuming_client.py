@@ -537,7 +537,7 @@ def test_a_response_with_another_request_id_is_an_error() -> None:
     with httpx.Client(transport=ResumingTransport(httpx.MockTransport(handle), **FAST)) as client:
         with contextlib.ExitStack() as stack:
             response = stack.enter_context(client.stream("POST", "http://x/generate"))
-            with pytest.raises(ResumeError, match="a different request than a"):
+            with pytest.raises(ResumeError, match="a different request"):
                 list(response.iter_raw())
 
 

@@ -15,7 +15,7 @@ from msgspec import Meta
 Rid: TypeAlias = Annotated[str, Meta(max_length=256)]
 #: Digest of the request's API key.
 Principal: TypeAlias = Annotated[str, Meta(max_length=128)]
-#: Principal and request id, because two clients may choose the same id.
+#: A stream's principal and ``rid``.
 Name: TypeAlias = tuple[str, str]
 
 MAX_PATH, MAX_QUERY, MAX_HEADERS = 4096, 65_536, 256
@@ -38,6 +38,8 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 class OpenedMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="opened"):
     rid: Rid
     principal: Principal
+    #: A secret, like the key and the request. The adopting frontend needs it for its responses.
+    stream_id: Annotated[str, Meta(max_length=256)]
     #: The request's Idempotency-Key.
     key: Annotated[str, Meta(max_length=255)]
     #: For each earlier frontend of the stream: its tag, and the token count up to which its events are shared

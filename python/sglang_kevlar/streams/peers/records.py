@@ -98,14 +98,18 @@ class PeerRecords:
 
     # -- this frontend's own records
 
-    def begin(self, rid: str, identity: Identity, lineage: Lineage | None, request: HttpRequest) -> RunRecord:
+    def begin(
+        self, rid: str, stream_id: str, identity: Identity, lineage: Lineage | None, request: HttpRequest
+    ) -> RunRecord:
         """Open the record of a run, before its endpoint starts. ``lineage`` is given if the run was adopted."""
         for stale in self.directory.conflicting_runs(rid, identity):
             self._records[stale.name].drop("its key or id was reused")
         run = self.directory.started(rid, identity, lineage)
         principal, key = identity
         before = list(run.lineage.before)
-        opened = OpenedMessage(rid=rid, principal=principal, key=key, before=before, request=request)
+        opened = OpenedMessage(
+            rid=rid, principal=principal, stream_id=stream_id, key=key, before=before, request=request
+        )
         why_not = why_not_recorded(request, size_of(opened))
         record = self._records[run.name] = RunRecord(self, run)
         self._publish(opened if why_not is None else without_content(opened))

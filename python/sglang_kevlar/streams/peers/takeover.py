@@ -42,7 +42,7 @@ from sglang_kevlar.streams.peers.records import PeerRecords
 from sglang_kevlar.streams.resumable.lineage import EventId
 from sglang_kevlar.streams.resumable.progress import Recorded
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
-from sglang_kevlar.streams.resumable.retention import Gone, NoCapacityError, RidTakenError
+from sglang_kevlar.streams.resumable.retention import Gone, NoCapacityError
 from sglang_kevlar.streams.resumable.run import RESPONSES_PATH, AlreadyAnsweredError, Run
 from sglang_kevlar.streams.resumable.sse import BadEventIdError, parse_position, request_digest, tag_of
 
@@ -229,7 +229,7 @@ class PeerTakeover:
                 await asyncio.sleep(0)
 
     def adopt(self, found: Adopt) -> Run | None:
-        """Adopt one stream of a lost frontend. Returns its run, or None if there is no capacity or its id is in use."""
+        """Adopt one stream of a lost frontend. Returns its run, or None if there is no capacity."""
         opened, record, runs = found.record.opened, found.record, self._runs
         if isinstance(here := runs.find(opened.principal, opened.key), Run):
             return here  # the client reconnected first, which already adopted the stream
@@ -241,9 +241,9 @@ class PeerTakeover:
                        "another frontend", "not_continuable", None)  # fmt: skip
         try:
             digest = request_digest(request.path, request.query, request.body)
-            run = runs.begin(opened.principal, opened.key, opened.rid, digest, len(request.body), found.lineage)
-        except (NoCapacityError, RidTakenError) as problem:
-            logger.error("Cannot adopt request %s of a lost frontend: %s", opened.rid, problem or "its id is in use")
+            run = runs.begin(opened.principal, opened.key, opened.stream_id, digest, len(request.body), found.lineage)
+        except NoCapacityError as problem:
+            logger.error("Cannot adopt request %s of a lost frontend: %s", opened.rid, problem)
             return None
         self.records.directory.taken_up(name_of(opened))
         outputs = [each.messages for each in record.yields]

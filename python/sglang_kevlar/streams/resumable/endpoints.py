@@ -16,6 +16,7 @@ from sglang_kevlar.streams.resumable.middleware import MAX_LOOKUPS, attachable, 
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, Run, SupersededError
 from sglang_kevlar.streams.resumable.sse import BadEventIdError, parse_position
+from sglang_kevlar.streams.resumable.stream_id import rid_of, shorten_in_access_log
 
 
 def install(app: FastAPI, runs: ResumableStreams) -> None:
@@ -24,7 +25,7 @@ def install(app: FastAPI, runs: ResumableStreams) -> None:
             expires, last = runs.expires_in(run), run.retained.log.last
             return JSONResponse(
                 {
-                    "rid": rid,
+                    "rid": run.stream_id,
                     "state": "ended" if run.retained.ended else "running",
                     "clients": run.retained.clients,
                     "tokens": run.offset(),
@@ -43,6 +44,7 @@ def install(app: FastAPI, runs: ResumableStreams) -> None:
             runs, request, rid, lambda run: response_from(run, _index(run, request), request.headers)
         )
 
+    shorten_in_access_log()
     app.add_api_route("/kevlar/requests/{rid}", state, methods=["GET"])
     app.add_api_route("/kevlar/requests/{rid}/stream", stream, methods=["GET"])
 
@@ -50,13 +52,15 @@ def install(app: FastAPI, runs: ResumableStreams) -> None:
 class _LookupResponse(Response):
     """Finds the run with this id, locally or on a peer, and sends the response that ``respond`` builds from it."""
 
-    def __init__(self, runs: ResumableStreams, request: Request, rid: str, respond: Callable[[Run], Response]) -> None:
+    def __init__(
+        self, runs: ResumableStreams, request: Request, stream_id: str, respond: Callable[[Run], Response]
+    ) -> None:
         """``respond`` may raise RefusedError."""
         super().__init__()
         self._runs = runs
         self._principal = principal_of(request.headers)
         self._last_id = request.headers.get("last-event-id")
-        self._rid = rid
+        self._rid = rid_of(stream_id)
         self._respond = respond
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -80,7 +84,7 @@ class _LookupResponse(Response):
             search = (found, None, self._rid, self._principal, self._last_id, True)
             found = await others.find(*search, scope, b"", receive, send)
         if found is None:
-            raise RefusedError(404, f"no request {self._rid[:128]} is known here")
+            raise RefusedError(404, "no stream with this id is known here: use the X-Kevlar-Request-Id of its response")
         run = attachable(found)
         await run.wait_for_event(self._last_id)
         return run

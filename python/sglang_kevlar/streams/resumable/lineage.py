@@ -1,6 +1,6 @@
 """Tracks which frontend produced each event of a resumable stream, and so which frontend may resume after it.
 
-An event id is ``RID:OFFSET.K~TAG``: the frontend tagged TAG received an output that brought the request to OFFSET
+An event id is ``ID:OFFSET.K~TAG``: the frontend tagged TAG received an output that brought the request to OFFSET
 tokens, and this is the K-th event made from that output. A frontend that adopts a request reproduces the same events,
 with the same ids, from the recorded outputs. Later events carry its own tag.
 """

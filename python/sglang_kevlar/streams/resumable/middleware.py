@@ -8,13 +8,9 @@ event that ``Last-Event-ID`` names. Requests without the header pass through unc
 from __future__ import annotations
 
 import hashlib
-import json
 import re
-import uuid
 from collections.abc import Sequence
-from typing import Any
 
-import msgspec
 from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Match
@@ -25,15 +21,9 @@ from sglang_kevlar.server.body_limit import next_piece
 from sglang_kevlar.server.error_formats import refusal
 from sglang_kevlar.server.request_ids import RID_HEADER
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
-from sglang_kevlar.streams.resumable.retention import (
-    MEMORY_FULL,
-    REQUEST_OVERHEAD_BYTES,
-    Gone,
-    NoCapacityError,
-    RidTakenError,
-)
+from sglang_kevlar.streams.resumable.retention import MEMORY_FULL, REQUEST_OVERHEAD_BYTES, Gone, NoCapacityError
 from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, Reader, Run, SupersededError
-from sglang_kevlar.streams.resumable.sse import RID, BadEventIdError, digest_of, parse_id
+from sglang_kevlar.streams.resumable.sse import BadEventIdError, digest_of, parse_id
 
 KEY_HEADER = b"idempotency-key"
 _KEY = re.compile(r"[\x20-\x7e]{1,255}")
@@ -43,12 +33,6 @@ _QUOTED = re.compile(r'"((?:[ !#-\[\]-~]|\\["\\])*)"')
 MAX_LOOKUPS = 3
 #: ``Retry-After`` when there is no capacity for another resumable stream.
 RETRY_AFTER_S = 5
-
-
-class _RidField(msgspec.Struct):
-    """The only field of a request body that is decoded here: the request id, if the client chose one."""
-
-    rid: Any = None
 
 
 class ResumableStreamMiddleware:
@@ -124,21 +108,18 @@ class ResumableStreamMiddleware:
             self._runs.serve(run, self.app, dict(scope), body.whole())
             return Reader(run, 0)
         run = attachable(found)
-        await run.wait_for_event(last_id)
         if run.retained.digest != body.digest():
             raise RefusedError(422, "this Idempotency-Key was used with another request: path, query or body differ")
-        if wanted is not None and wanted != run.retained.rid:
-            raise RefusedError(409, f"this Idempotency-Key belongs to request {run.retained.rid}, not {wanted[:128]}")
+        if wanted is not None and wanted != run.stream_id:
+            raise RefusedError(409, "this Idempotency-Key belongs to another stream than X-Kevlar-Request-Id names")
+        await run.wait_for_event(last_id)
         return response_from(run, 0 if last_id is None else index_after(run, last_id), headers)
 
     def _begin(self, principal: str, key: str, body: _Body) -> Run:
-        rid = _rid(body.whole())
         try:
-            return self._runs.begin(principal, key, rid, body.digest(), body.size)
+            return self._runs.begin(principal, key, self._runs.new_id(), body.digest(), body.size)
         except NoCapacityError as error:
             raise RefusedError(503, f"cannot make this request resumable: {error}", RETRY_AFTER_S) from None
-        except RidTakenError:
-            raise RefusedError(409, f"request {rid} already exists under another Idempotency-Key") from None
 
     async def _read(self, receive: Receive, body: _Body, keep: bool) -> bool:
         """Read the request body. Returns False if the client disconnected. Raises RefusedError if the body is too large
@@ -205,14 +186,15 @@ def index_after(run: Run, last_id: str) -> int:
             400, f"the response of request {rid} has no events with ids: it can only be read from the start"
         )
     try:
-        position = parse_id(last_id, rid)
+        position = parse_id(last_id, run.stream_id)
     except BadEventIdError as error:
         raise RefusedError(400, f"Last-Event-ID: {error}") from None
+    event = f"{position.tokens}.{position.number}"
     if log.last is None or position > log.last:
-        raise RefusedError(409, f"Last-Event-ID: request {rid} has not reached event {last_id[:200]}")
+        raise RefusedError(409, f"Last-Event-ID: request {rid} has not reached event {event}")
     index = log.behind(position)
     if index is None:
-        raise RefusedError(409, f"Last-Event-ID: request {rid} has no event {last_id[:200]}")
+        raise RefusedError(409, f"Last-Event-ID: request {rid} has no event {event}")
     return index
 
 
@@ -223,9 +205,9 @@ def response_from(run: Run, index: int, headers: Headers) -> Response:
     stream until it gets a 204. Clients that name the request by its id, as `sglang_kevlar.client` does, get an empty
     stream instead: they expect the same kind of response as before.
     """
-    log, rid = run.retained.log, RID_HEADER.decode()
-    if run.numbered and log.complete and index == log.end and rid not in headers:
-        return Response(status_code=204, headers={rid: run.retained.rid, "cache-control": "no-store"})
+    log, id_header = run.retained.log, RID_HEADER.decode()
+    if run.numbered and log.complete and index == log.end and id_header not in headers:
+        return Response(status_code=204, headers={id_header: run.stream_id, "cache-control": "no-store"})
     return Reader(run, index)
 
 
@@ -243,29 +225,6 @@ def key_of(header: str) -> str:
 
 
 def principal_of(headers: Headers) -> str:
-    """Identifies the client by its API key, so that no client can read another's requests. Empty without an API key."""
+    """Identifies the client by its API key, so that each API key has its own Idempotency-Keys. Empty without one."""
     scheme, _, key = headers.get("authorization", "").partition(" ")
     return hashlib.sha256(key.encode()).hexdigest() if scheme.lower() == "bearer" and key else ""
-
-
-def _rid(body: bytes) -> str:
-    """The request id that the client chose, or a new one. Raises RefusedError.
-
-    A body that is not JSON gets a new id, too, and the endpoint then refuses it.
-    """
-    try:
-        # Skipping all other fields takes a tenth of the time of decoding a long prompt.
-        rid = msgspec.json.decode(body, type=_RidField).rid
-    except (msgspec.DecodeError, RecursionError):
-        try:  # unlike msgspec, Python's parser accepts NaN
-            request = json.loads(body)
-        except (ValueError, RecursionError):
-            request = None
-        rid = request.get("rid") if isinstance(request, dict) else None
-    if not isinstance(rid, str):
-        return uuid.uuid4().hex
-    if not RID.fullmatch(rid):
-        raise RefusedError(
-            400, "rid of a resumable stream must be 1 to 128 of the characters A-Z a-z 0-9 . _ : ~ @ + = -"
-        )
-    return rid

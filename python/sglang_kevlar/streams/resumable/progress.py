@@ -50,10 +50,12 @@ class Recorded:
 class Progress:
     """The progress of one resumable stream's response, and the messages that are not yet recorded."""
 
-    __slots__ = ("_record", "_rid", "messages", "offset", "recorded", "requests", "unrecordable")
+    __slots__ = ("_record", "_rid", "chosen_rid", "messages", "offset", "recorded", "requests", "unrecordable")
 
     def __init__(self, rid: str, record: RunRecord | None = None, recorded: Recorded | None = None) -> None:
         self._rid: str | None = rid
+        #: The ``rid`` of the generation request, if its client or its endpoint chose one.
+        self.chosen_rid: str | None = None
         self._record = record
         self.recorded = recorded
         #: Tokens that the endpoint has received, summed over all choices.
@@ -77,9 +79,11 @@ class Progress:
             self.unrecordable = "a batch, or several choices, cannot be resumed by another frontend"
 
     def name(self, obj: Any) -> None:
-        """Give the first generation request the id of the HTTP request, unless the client chose an id."""
+        """Give the first generation request the stream's ``rid``, unless it has an id already."""
         if obj.rid is None:
             obj.rid, self._rid = self._rid, None
+        elif isinstance(obj.rid, str):
+            self.chosen_rid = obj.rid
 
     async def watch(self, outputs: AsyncGenerator[Any]) -> AsyncGenerator[Any]:
         """Yield the tokenizer manager's outputs to the endpoint, each only after it is recorded."""

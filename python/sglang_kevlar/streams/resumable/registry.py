@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from starlette.types import ASGIApp, Receive, Scope, Send
@@ -11,6 +12,7 @@ from sglang_kevlar.streams.resumable.lineage import Lineage
 from sglang_kevlar.streams.resumable.progress import Recorded
 from sglang_kevlar.streams.resumable.retention import Gone, RetainedStream, Retention
 from sglang_kevlar.streams.resumable.run import ABORT_GRACE_S, Run
+from sglang_kevlar.streams.resumable.stream_id import new_stream_id, rid_of
 
 if TYPE_CHECKING:
     from sglang_kevlar.streams.peers.records import PeerRecords
@@ -49,6 +51,8 @@ class ResumableStreams:
         self.elsewhere: PeerLookup | None = None
         #: Replicates the runs to peer frontends. None without peers.
         self.recorder = recorder
+        #: Makes the id of a stream that starts at this frontend.
+        self.new_id: Callable[[], str] = new_stream_id
         self._runs: dict[RetainedStream, Run] = {}
         self._sweeper: asyncio.TimerHandle | None = None
 
@@ -62,15 +66,15 @@ class ResumableStreams:
         return self._runs[found] if isinstance(found, RetainedStream) else found
 
     def begin(
-        self, principal: str, key: str, rid: str, digest: bytes, body: int, lineage: Lineage | None = None
+        self, principal: str, key: str, stream_id: str, digest: bytes, body: int, lineage: Lineage | None = None
     ) -> Run:
         """Create a run, which `serve` then starts.
 
-        ``body`` is the size of the request body in bytes. Raises NoCapacityError and RidTakenError.
+        ``body`` is the size of the request body in bytes. Raises NoCapacityError.
         """
         now = asyncio.get_running_loop().time()
-        retained = self.requests.add(principal, key, rid, digest, body, now)
-        run = self._runs[retained] = Run(retained, self.requests, lineage)
+        retained = self.requests.add(principal, key, rid_of(stream_id), digest, body, now)
+        run = self._runs[retained] = Run(stream_id, retained, self.requests, lineage)
         if self._sweeper is None:
             self._sweep()
         return run

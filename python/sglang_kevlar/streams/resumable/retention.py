@@ -1,6 +1,6 @@
 """The retention policy of resumable streams: how long they outlive their connection, and which are evicted first.
 
-A stream belongs to a principal, the owner of an API key. Its client finds it by idempotency key or request id. A
+A stream belongs to a principal, the owner of an API key. Its client finds it by idempotency key or by its id. A
 running stream is retained while a client reads it, and for the retention time after the last client disconnects. A
 finished stream is retained for that time after its end or its last read. Then it is *gone*: a tombstone remains for a
 while, so that a client that asks for the stream learns why it was dropped.
@@ -27,6 +27,7 @@ MEMORY_FULL = "retained streams use all of --stream-memory"
 class RetainedStream:
     principal: str
     key: str
+    #: The stream's public name (`stream_id.rid_of`).
     rid: str
     #: Digest of the request. An idempotency key is valid for one request only.
     digest: bytes
@@ -51,10 +52,6 @@ class Gone:
 
 class NoCapacityError(Exception):
     """There is no capacity for another stream. The message names the limit."""
-
-
-class RidTakenError(Exception):
-    """This principal already has a resumable stream with this request id."""
 
 
 class Retention:
@@ -88,9 +85,7 @@ class Retention:
         return self._by_rid.get(name) or self._gone_rids.get(name)
 
     def add(self, principal: str, key: str, rid: str, digest: bytes, body: int, now: float) -> RetainedStream:
-        """Retain a new stream, which `find` must not know. Raises NoCapacityError or RidTakenError."""
-        if (principal, rid) in self._by_rid:
-            raise RidTakenError
+        """Retain a new stream, whose key and ``rid`` no retained stream has. Raises NoCapacityError."""
         if len(self) >= self._max_streams and not self._evict_finished(
             f"{self._max_streams} newer streams are retained"
         ):
@@ -100,8 +95,6 @@ class Retention:
         stream = RetainedStream(principal, key, rid, digest, touched=now, body=body)
         self.used += REQUEST_OVERHEAD_BYTES + body
         self._by_key[principal, key] = self._by_rid[principal, rid] = stream
-        # An earlier stream with this id and a different key may have left a tombstone.
-        self._gone_rids.pop((principal, rid), None)
         return stream
 
     def reserve(self, size: int) -> bool:

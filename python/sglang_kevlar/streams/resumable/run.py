@@ -55,7 +55,11 @@ class Run:
     response through a `Reader`.
     """
 
-    def __init__(self, retained: RetainedStream, requests: Retention, lineage: Lineage | None = None) -> None:
+    def __init__(
+        self, stream_id: str, retained: RetainedStream, requests: Retention, lineage: Lineage | None = None
+    ) -> None:
+        #: A secret of the stream's client. Logs and errors name the stream by ``retained.rid``.
+        self.stream_id = stream_id
         self.retained = retained
         #: The frontends that have owned this request, in order, or None without --peers. Event ids carry their tags.
         self.lineage = lineage
@@ -99,7 +103,7 @@ class Run:
                 root_path=scope.get("root_path", ""),
             )
             identity = (self.retained.principal, self.retained.key)
-            self.record = recorder.begin(self.retained.rid, identity, self.lineage, request)
+            self.record = recorder.begin(self.retained.rid, self.stream_id, identity, self.lineage, request)
             self.lineage = self.record.lineage
         self._progress = Progress(self.retained.rid, self.record, recorded)
         self._has_random_ids = scope["path"].endswith(RESPONSES_PATH)
@@ -190,17 +194,23 @@ class Run:
     def id_of(self, position: Position) -> str:
         """The id of the event at this position."""
         return event_id(
-            self.retained.rid, position, None if self.lineage is None else self.lineage.tag_at(position.tokens)
+            self.stream_id, position, None if self.lineage is None else self.lineage.tag_at(position.tokens)
         )
 
     def offset(self) -> int:
         """The number of tokens that the endpoint has received."""
         return self._progress.offset if self._progress is not None else 0
 
+    @property
+    def generation_rid(self) -> str:
+        """The id of the endpoint's generation request."""
+        chosen = None if self._progress is None else self._progress.chosen_rid
+        return chosen or self.retained.rid
+
     def _begin(self, message: Message) -> None:
         headers = [(name.lower(), value) for name, value in message.get("headers", ())]
         self.numbered = any(n == b"content-type" and v.startswith(b"text/event-stream") for n, v in headers)
-        self.start = {**message, "headers": [*headers, (RID_HEADER, self.retained.rid.encode())]}
+        self.start = {**message, "headers": [*headers, (RID_HEADER, self.stream_id.encode())]}
 
     def _end(self) -> None:
         self._requests.end(self.retained, asyncio.get_running_loop().time())
@@ -244,7 +254,7 @@ class Run:
     async def wait_for_event(self, last_id: str | None) -> None:
         """Wait until the replay reaches the event ``last_id``, which the client received from another frontend."""
         with contextlib.suppress(BadEventIdError):
-            position = None if last_id is None else parse_id(last_id, self.retained.rid)
+            position = None if last_id is None else parse_id(last_id, self.stream_id)
             while position is not None and position.tokens <= self._base and not self._has_reached(position):
                 await self.changed()
 

@@ -55,7 +55,7 @@ class ResumableStreamsPlugin(ServerPlugin):
         for run in runs:
             run.leave()
         self._handed_over += runs
-        return [run.retained.rid for run in runs]
+        return [run.generation_rid for run in runs]
 
     def on_stopped(self) -> None:
         """The peers know by now that this frontend is leaving, so a client that retries there finds its request."""

@@ -1,9 +1,9 @@
 """Splits a resumable stream into server-sent events (SSE), and gives each event an id.
 
-An id is ``RID:TOKENS.NUMBER``. TOKENS is how many tokens the endpoint had received when it sent the event. NUMBER
-counts the events sent since the last of those tokens. An endpoint produces the same events from the same outputs, so an
-event has the same id whenever and by whichever frontend it is sent. With several frontends, ids end with ``~TAG``,
-which names the frontend that received the output from a group (`streams.resumable.lineage`).
+An id is ``STREAM_ID:TOKENS.NUMBER``. TOKENS is how many tokens the endpoint had received when it sent the event.
+NUMBER counts the events sent since the last of those tokens. An endpoint produces the same events from the same
+outputs, so an event has the same id whenever and by whichever frontend it is sent. With several frontends, ids end with
+``~TAG``, which names the frontend that received the output from a group (`streams.resumable.lineage`).
 """
 
 from __future__ import annotations
@@ -17,8 +17,6 @@ from sglang_kevlar.streams.resumable.event_log import Position
 #: Size limit of an event. A longer one ends the response with an error.
 MAX_EVENT_BYTES = 64 << 20
 
-#: Valid request ids of resumable streams. The id appears in a header, in event ids and in a URL path.
-RID = re.compile(r"[A-Za-z0-9._:~@+=-]{1,128}")
 _TAG = re.compile(r"[0-9a-z]{1,16}")
 _POSITION = re.compile(r"([0-9]{1,15})(?:\.([0-9]{1,15}))?")
 
@@ -45,8 +43,8 @@ class Splitter:
         return rest
 
 
-def event_id(rid: str, position: Position, tag: str | None = None) -> str:
-    return f"{rid}:{position.tokens}.{position.number}{'' if tag is None else f'~{tag}'}"
+def event_id(stream_id: str, position: Position, tag: str | None = None) -> str:
+    return f"{stream_id}:{position.tokens}.{position.number}{'' if tag is None else f'~{tag}'}"
 
 
 def with_id(event: bytes, name: str) -> bytes:
@@ -79,9 +77,9 @@ def parse_position(text: str) -> Position:
     return Position(int(match[1]), int(match[2] or 0))
 
 
-def parse_id(text: str, rid: str) -> Position:
-    """The position in the id of an event of ``rid``. Raises BadEventIdError."""
+def parse_id(text: str, stream_id: str) -> Position:
+    """The position in the id of an event of this stream. Raises BadEventIdError."""
     named, _, position = tag_of(text)[0].rpartition(":")
-    if named != rid:
-        raise BadEventIdError(f"{text[:200]!r} is not an event of request {rid}")
+    if named != stream_id:
+        raise BadEventIdError("this is not the id of an event of this stream")
     return parse_position(position)
