@@ -1,0 +1,141 @@
+"""What users have stored keeps opening. docs/reference/api.md lists the formats.
+
+The files in ``stored_formats`` are as 0.4.0 read or wrote them, unless their name has another commit. The results in
+them are made up, or come from a fake server. Never change one to make a test pass: add another.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import msgspec
+import pytest
+import yaml
+
+from kevlar_testing.fakes.chaos_world import FakeServer
+from render_manifests import HELM, helm_template
+from sglang_kevlar.chaos import __main__ as chaos
+from sglang_kevlar.chaos import scenario
+from sglang_kevlar.chaos.load import make_prompts
+from sglang_kevlar.cluster import join_config
+from sglang_kevlar.config import cli, flag_errors, given_flags, keys
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.verify.server import render
+from sglang_kevlar.verify.server.results import Report
+from sglang_kevlar.weights.published import Publication, PublishedWeights
+
+pytestmark = pytest.mark.gate
+
+SAMPLES = Path(__file__).with_name("stored_formats")
+#: The public half of ``cluster-key.txt``, which protects no cluster.
+PUBLIC_KEY = b"*!ups<lI+C5Se5L@]6BhGVcPY].CRX&pf>.lm)%Y"
+#: How editors save a file: its encoding, byte-order mark and line ends.
+UTF_8 = {"utf-8": ("utf-8", "", "\n"), "utf-8 of Windows": ("utf-8", "\ufeff", "\r\n")}
+UNICODE = UTF_8 | {encoding: (encoding, "\ufeff", "\r\n") for encoding in ("utf-16-le", "utf-16-be")}
+
+
+def saved_as(form: str, name: str, folder: Path) -> str:
+    encoding, mark, newline = UNICODE[form]
+    file = folder / name
+    file.write_text(mark + (SAMPLES / name).read_text("utf-8"), encoding, newline=newline)
+    file.chmod(0o600)
+    return str(file)
+
+
+def fields_of(value: Any, path: str = "") -> set[tuple[str, type]]:
+    """The path and type of each value in a JSON document. Null says nothing about a type."""
+    if isinstance(value, dict):
+        return {field for key, entry in value.items() for field in fields_of(entry, f"{path}/{key}")}
+    if isinstance(value, list):
+        return {field for entry in value for field in fields_of(entry, f"{path}[]")}
+    return set() if value is None else {(path, float if type(value) is int else type(value))}
+
+
+@pytest.mark.parametrize("form", UTF_8)
+def test_config_file_opens(form: str, tmp_path: Path) -> None:
+    argv = ["--config", saved_as(form, "server.yaml", tmp_path)]
+    in_file = given_flags.in_file(argv)
+    ours, theirs = cli.split_args(argv, in_file)
+    flag_errors.exit_on_mistake(theirs)
+    assert ours == KevlarArgs(
+        worker_groups=3,
+        standby_groups=1,
+        hang_timeout=45.5,
+        keep_kv="off",
+        spare_gpus=(6, 7),
+        allow_chaos=True,
+        disable_features=("reset", "kv-audit"),
+    )
+    assert cli.separate(in_file, cli.own_options())[1] == [
+        "--model-path=Qwen/Qwen3-8B",
+        "--served-model-name=für-alle",
+        "--tp-size=2",
+        "--mem-fraction-static=0.85",
+        "--enable-metrics",
+        '--json-model-override-args={"rope_theta": 1000000}',
+    ]
+
+
+@pytest.mark.parametrize("form", UNICODE)
+def test_cluster_key_opens(form: str, tmp_path: Path) -> None:
+    key = keys.load(saved_as(form, "cluster-key.txt", tmp_path))
+    assert key is not None and key.public == PUBLIC_KEY
+
+
+@pytest.mark.parametrize("form", UNICODE)
+def test_chaos_scenario_and_its_prompts_open(form: str, tmp_path: Path) -> None:
+    saved_as(form, "prompts.txt", tmp_path)
+    loaded = scenario.load(saved_as(form, "scenario.yaml", tmp_path))
+    assert (loaded.description, loaded.load.rate, loaded.checks.tie) == ("Störungen aller Art", 2.5, 0.001)
+    assert len({type(fault) for fault in loaded.faults}) == 10
+    assert loaded.faults[6] == scenario.Hang(at=60, seconds=20, group=1, rank=1)
+    assert make_prompts(loaded.load, seed=1) == ["Grüße aus Köln", "你好"]
+
+
+def test_chaos_results_keep_their_fields(tmp_path: Path) -> None:
+    (tmp_path / "run").mkdir()
+    with FakeServer(tmp_path / "run") as server:
+        chaos.main([str(SAMPLES / "short-scenario.yaml"), "--url", server.url, "--out", str(tmp_path), "--seed", "1"])
+
+    def fields_in(folder: Path) -> set[tuple[str, type]]:
+        events = map(json.loads, (folder / "timeline.jsonl").read_text().splitlines())
+        verdict = json.loads((folder / "verdict.json").read_text())
+        return fields_of({"verdict.json": verdict, "timeline.jsonl": [{event["event"]: event} for event in events]})
+
+    assert fields_in(SAMPLES) - fields_in(tmp_path) == set()
+
+
+@pytest.mark.parametrize(("name", "dropped"), [("report-5c0fde75.json", {"methods[]"}), ("report.json", set())])
+def test_report_of_version_1_opens_with_its_values(name: str, dropped: set[str]) -> None:
+    """``dropped``: the first reports had a run's ``methods`` in each of its trials."""
+    stored = (SAMPLES / name).read_bytes()
+    report = msgspec.json.decode(stored, type=Report)
+    assert (report.version, report.verdict, report.kevlar.trials["kill"].stall_s) == (1, "held", 1.5)
+    lost = fields_of(json.loads(stored)) - fields_of(json.loads(msgspec.json.encode(report)))
+    assert {path.rpartition("/failover/")[2] for path, _ in lost} == dropped
+    assert "PASSED" in render.text(report)
+
+
+def test_folder_of_published_weights_opens() -> None:
+    folder = SAMPLES / "published"
+    newest = PublishedWeights(str(folder), mock.Mock())._newest()
+    assert newest == (Publication("weight_v000007", "7"), str(folder / "updates/weight_v000007"))
+
+
+@pytest.mark.skipif(HELM is None, reason="no Helm: tools/cluster/install.sh api")
+def test_helm_values_give_commands_that_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(keys.ENVIRONMENT, keys.generate())
+    values = yaml.safe_load((SAMPLES / "helm-values.yaml").read_text())
+    rendered = re.sub(r"\$\(\w+\)", "value", helm_template(values))  # Kubernetes fills in the pod's variables
+    flags = {}
+    for manifest in yaml.safe_load_all(rendered):
+        if manifest and manifest["kind"] in ("Deployment", "StatefulSet"):
+            container = manifest["spec"]["template"]["spec"]["containers"][0]
+            flags[container["command"][-1]] = container["args"]
+    frontend, _ = cli.split_args(flags["sglang_kevlar.launch_server"])
+    group, _ = join_config.split_args(flags["sglang_kevlar.launch_worker_group"])
+    assert (frontend.hang_timeout, group.given["disable_features"]) == (99, ("reset",))
