@@ -137,11 +137,6 @@ def use(name: str, row: RefusedFlag | Served) -> str:
     return name if row.when in ("", "set") else f"{name} {row.when}"
 
 
-def model_refusals(model_config: Any) -> list[str]:
-    """Reasons to refuse a model, given its config. Always empty, and part of the public API."""
-    return []
-
-
 def markdown() -> str:
     """The tables of SGLang's flags, as docs/reference/flags.md shows them."""
     refused = [(_option_with_versions(row.field), row.when, _sentence(row.reason)) for row in REFUSED]

@@ -19,8 +19,6 @@ class CopyKvEarlyReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     cache_salt: str | None
     #: prompt and output
     tokens: array  # type: ignore[type-arg]
-    #: Always True. Groups of earlier versions look into their store only then.
-    arrives: bool = True
     #: with DP attention: the only DP rank that gets this message (`worker.dp_attention`)
     for_dp_rank: int | None = None
 

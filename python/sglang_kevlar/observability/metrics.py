@@ -77,7 +77,6 @@ KV_GAUGES = {
     "shadow_wrong_blocks": "Blocks of replicated KV that differed from recomputed KV.",
     "shadow_rejected_frames": "KV replication messages that the group rejected.",
     "kv_kept_tokens": "Tokens whose KV survived the group's last restart.",
-    "kv_copied_tokens": "Always 0. KV from other groups counts in shadow_promoted_tokens.",
 }
 
 

@@ -240,9 +240,9 @@ def test_any_frontend_can_hand_off_its_own_requests(play) -> None:
 
     async def script(w: World) -> None:
         order: dict[str, Any] = {"extra_key": None, "cache_salt": None, "tokens": array("q", [1, 2])}
-        w.second.channel.send(CopyKvEarlyReq(rid="b~2;", **order, arrives=True))
+        w.second.channel.send(CopyKvEarlyReq(rid="b~2;", **order))
         (copy,) = await w.received(1)
-        assert copy.arrives and list(copy.tokens) == [1, 2]
+        assert list(copy.tokens) == [1, 2]
         w.first.channel.send(CopyKvEarlyReq(rid="b~2;", **order))  # the request belongs to another frontend
         w.first.channel.send(tokenized("a~1;", [1]))
         w.first.channel.send(TransferKvReq(rid="a~1;", **order, source="h:1", room=7))

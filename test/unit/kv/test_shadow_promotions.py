@@ -250,7 +250,7 @@ class PendingHandoff(World):
         self.clock = Clock()
         monkeypatch.setattr(clock, "monotonic", self.clock.monotonic)
         self.tokens = array("q", LONG + SHORT[:5])
-        order = CopyKvEarlyReq(rid="a", extra_key=None, cache_salt=None, tokens=self.tokens, arrives=True)
+        order = CopyKvEarlyReq(rid="a", extra_key=None, cache_salt=None, tokens=self.tokens)
         self.rank.content = content
         self.first = self.take(order)
 

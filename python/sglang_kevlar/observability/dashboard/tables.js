@@ -35,7 +35,7 @@ const GROUPS = [
   ["epoch", text((g) => String(g.epoch)), "number"],
   ["running", text((g) => count(g.running)), "number"],
   ["queued", text((g) => count(g.queued)), "number"],
-  ["KV reused", text((g) => (g.kv ? `${count(g.kv.kept_tokens + g.kv.copied_tokens)} tokens` : "–")), "number"],
+  ["KV reused", text((g) => (g.kv ? `${count(g.kv.kept_tokens)} tokens` : "–")), "number"],
   ["KV replicated to", text((g) => (g.shadow?.to === null || g.shadow?.to === undefined ? "–" : `group ${g.shadow.to}`))],
   ["KV covered", text((g) => (g.shadow?.coverage === undefined ? "–" : `${Math.round(100 * g.shadow.coverage)} %`)), "number"],
   ["replication lag", text((g) => (g.shadow ? `${count(g.shadow.lag_tokens)} tokens, ${ms(g.shadow.lag_ms)}` : "–")), "number"],
