@@ -575,6 +575,8 @@ class Dispatcher(Generic[RequestT]):
             request.call.begun = True
         attempt = self.journal.begin_attempt(entry, group, channel.epoch, clock.monotonic(), channel.lifecycle.weights)
         self.journal.note_weights_id(entry, channel.lifecycle.identity.fingerprint)
+        if channel.lifecycle.known.marks:
+            self.journal.add_marks(entry, channel.lifecycle.known.marks)
         request.found_group_full = router.load_of(group).is_full
         prefill_tokens = router.started(group, self.demand(request, request.cause), self.groups.shadow_holder(group))
         request.cached_tokens_on_group = entry.context_tokens - int(prefill_tokens)

@@ -18,6 +18,7 @@ from sglang_kevlar.core.failure_detection import EpochWatch
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.layout import Layout, ReducedLayout
+from sglang_kevlar.core.marks import Marks
 from sglang_kevlar.core.prefill_time import PrefillTime
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.queue_report import RankReport
@@ -300,6 +301,8 @@ class KnownGroup:
         self.drains: dict[DrainOwner, float] = {}
         #: any other reason why the group gets no requests although it could serve: it leaves, or its pod is not ready
         self.withheld = ""
+        #: what each request that runs on the group is marked with
+        self.marks: Marks = {}
         #: whether a restart has left an external worker with other weights than the rest (`router.workers.weights`)
         self.weights_differ = False
         #: whether it therefore gets requests only while no other group serves

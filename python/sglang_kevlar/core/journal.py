@@ -117,14 +117,6 @@ class Entry:
     weights_id: str = ""
 
     @property
-    def approximate(self) -> str:
-        return self.marks.get("approximate", "")
-
-    @property
-    def corruption(self) -> str:
-        return self.marks.get("corruption", "")
-
-    @property
     def needed_weights_id(self) -> str:
         """The id of the weights on which the response must continue; empty if any will do."""
         return self.weights_id if self.delivered else ""
@@ -294,12 +286,6 @@ class Journal:
     def add_mark(self, entry: Entry, kind: Mark, why: str) -> None:
         """Tell the client ``why``, which is a clause. It replaces an earlier reason of the same kind."""
         self.add_marks(entry, {kind: why})
-
-    def mark_approximate(self, entry: Entry, why: str) -> None:
-        self.add_mark(entry, "approximate", why)
-
-    def mark_corrupt(self, entry: Entry, why: str) -> None:
-        self.add_mark(entry, "corruption", why)
 
     def add_marks(self, entry: Entry, marks: Mapping[str, str]) -> None:
         """`add_mark` for the marks that another process has given the request."""

@@ -285,13 +285,10 @@ class Borrower(Borrowing, RequestHooks):
         self._dispatcher.take_back(request, was_refused=bool(message.refusal))
         return True
 
-    def _mark(self, request: InFlight, marks: Marks) -> None:
-        journal, entry = self._failover.journal, request.entry
-        if marks.approximate and not entry.approximate:
-            self._on_approximate(request, marks.approximate)
-            journal.mark_approximate(entry, marks.approximate)
-        if marks.corruption:
-            journal.mark_corrupt(entry, marks.corruption)
+    def _mark(self, request: InFlight, message: Marks) -> None:
+        if "approximate" in message.marks and "approximate" not in request.entry.marks:
+            self._on_approximate(request, message.marks["approximate"])
+        self._failover.journal.add_marks(request.entry, message.marks)
 
     def _on_offer(self, sibling: Sibling) -> None:
         self._follow_offer(sibling)

@@ -76,7 +76,7 @@ class Loan:
     #: the borrower's wire id
     rid: str
     #: the last ones that the borrower was sent
-    marks: tuple[str, str] = ("", "")
+    marks: dict[str, str] = field(default_factory=dict)
 
 
 class OpenRequest(Protocol):
@@ -280,10 +280,10 @@ class Lender(RequestHooks):
             self.hand_back(request)
         if (loan := self._loans.get(request)) is None:
             return None
-        marks = request.entry.approximate, request.entry.corruption
+        marks = request.entry.marks
         if marks != loan.marks:
-            loan.marks = marks
-            loan.client.link.send(Marks(loan.rid, *(mark[:MAX_REASON_CHARS] for mark in marks)))
+            loan.marks = dict(marks)
+            loan.client.link.send(Marks(loan.rid, {kind: why[:MAX_REASON_CHARS] for kind, why in marks.items()}))
         return loan
 
     def hand_back(self, request: InFlight, refusal: str = "") -> None:

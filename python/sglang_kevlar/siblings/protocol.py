@@ -171,11 +171,10 @@ class Output(msgspec.Struct, frozen=True, tag="output"):
 
 
 class Marks(msgspec.Struct, frozen=True, tag="marks"):
-    """The fields of that name in the request's `Entry`. Sent when they change, ahead of its next output."""
+    """The request's `Entry.marks`. Sent when they change, ahead of its next output."""
 
     rid: WireId
-    approximate: Text
-    corruption: Text
+    marks: Annotated[dict[Text, Text], Meta(max_length=16)]
 
 
 class Return(msgspec.Struct, frozen=True, tag="return"):
