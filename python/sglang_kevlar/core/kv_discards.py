@@ -43,14 +43,29 @@ class KvDiscards:
         self._problem: str | None = None
         #: failures seen until this monotonic time were caused by KV that the last discard covered
         self._covered_until = float("-inf")
+        #: whether this server has found corruption itself, and has not told those who hold copies of its KV yet
+        self._has_own_finding = False
+        #: whether they were told of the last discard
+        self._was_passed_on = False
+        #: Tells them. A discard that one of them has asked for is not passed on, or it could circle for ever.
+        self.pass_on: Callable[[], Awaitable[None]] | None = None
 
     def recurs(self, failed_at: float) -> bool:
         """Whether a failure came so soon after a discard that stale KV cannot be its only cause."""
         return 0 < failed_at - self._covered_until < RECURS_WITHIN_S
 
-    def request(self, failed_at: float, evidence: str) -> None:
-        """Discard the KV behind a failure at ``failed_at``, unless another discard covers it."""
-        if not self._is_idle.is_set() or failed_at <= self._covered_until:
+    def request(self, failed_at: float, evidence: str, is_own: bool = True) -> None:
+        """Discard the KV behind a failure at ``failed_at``, unless another discard covers it.
+
+        ``is_own``: False if another server has found the corruption.
+        """
+        if failed_at <= self._covered_until:
+            if is_own and not self._was_passed_on:
+                self._has_own_finding = True
+                self._spawn(self._pass_on_own_finding())
+            return
+        self._has_own_finding |= is_own
+        if not self._is_idle.is_set():
             return
         self._is_idle.clear()
         backoff_s = self._backoff.failed(failed_at - self._covered_until)
@@ -69,11 +84,22 @@ class KvDiscards:
                 delay_s,
             )
             await asyncio.sleep(delay_s)
-        await self.now(evidence)
+        await self._discard_and_log(evidence)
         self._is_idle.set()
 
     async def now(self, evidence: str) -> str | None:
         """Discard without backoff, so the caller has to bound how often it does. Returns why that failed, or None."""
+        self._has_own_finding = True
+        return await self._discard_and_log(evidence)
+
+    async def _pass_on_own_finding(self) -> None:
+        if self._has_own_finding:
+            self._has_own_finding = False
+            self._was_passed_on = True
+            if self.pass_on is not None:
+                await self.pass_on()
+
+    async def _discard_and_log(self, evidence: str) -> str | None:
         self._problem = problem = await self._discard()
         self._covered_until = clock.monotonic() + IN_TRANSIT_S
         self._metrics.kv_discard("failed" if problem else "done")
@@ -81,4 +107,6 @@ class KvDiscards:
             logger.error("Corrupt KV could not be discarded (%s); POST /flush_cache when idle. %s", problem, evidence)
         else:
             logger.warning("Discarded the KV cache of all worker groups and shadows. %s", evidence)
+        self._was_passed_on = False
+        await self._pass_on_own_finding()
         return problem

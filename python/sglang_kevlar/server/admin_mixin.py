@@ -120,13 +120,13 @@ class AdminMixin(frontend_api.TokenizerManager):
         for plugin in self.plugins:
             await plugin.suspend_lending(recalls)
 
-    async def mark_sibling_discard(self, is_running: bool) -> None:
+    async def discard_replicated_kv(self, _: None = None) -> None:
         if self.others is not None and not self.others.is_first:
-            with contextlib.suppress(HTTPException):  # the discard fails for the same reason
-                await self.others.ask_first("mark_sibling_discard", is_running)
+            with contextlib.suppress(HTTPException):  # the discard has failed for the same reason
+                await self.others.ask_first("discard_replicated_kv", None)
         else:
             for plugin in self.plugins:
-                plugin.mark_sibling_discard(is_running)
+                plugin.discard_replicated_kv()
 
     async def pause_generation(self, obj: PauseGenerationReqInput) -> None:
         await self.failover.before_control(obj)  # a pause has no reply, and so no `GroupCommunicator`

@@ -209,8 +209,8 @@ class ServerPlugin:
     async def suspend_lending(self, recalls: bool) -> None:
         """The first frontend runs a control request, which must not reach the requests of other servers."""
 
-    def mark_sibling_discard(self, is_running: bool) -> None:
-        """In the first frontend: a discard of KV that a sibling has asked any frontend for begins or ends."""
+    def discard_replicated_kv(self) -> None:
+        """In the first frontend: any frontend has found corrupt KV, and has discarded it on this server."""
 
     # ---- status and metrics --------------------------------------------------------------------------------------
 

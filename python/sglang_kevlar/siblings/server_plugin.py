@@ -64,8 +64,6 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         #: the wire ids of handed-back requests that a replica may still be running
         self._ending: set[str] = set()
         self._has_ended = asyncio.Event()
-        #: whether the next discard of KV is one that a sibling has asked for
-        self._is_discard_passed_on = False
 
     # ---- construction ----------------------------------------------------------------------------------------------
 
@@ -88,6 +86,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._lender = Lender(failover, requests.open, self._kv.stores_of, self._why_not_lend)
         self._borrower = Borrower(failover, source, self._why_not_borrow, self._kv.holder_for, self._on_approximate)
         failover.hooks += [self._borrower, self._lender, LentOutputs(failover, self._lender), self._kv, self]
+        failover.discards.pass_on = frontend.manager.discard_replicated_kv
         lease_s = self._plan.kevlar.lease
         self._links = Links(self._lender, self._own, lease_s, source.neighbours, self._discard_kv)
 
@@ -131,9 +130,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
     # ---- control requests ------------------------------------------------------------------------------------------
 
     async def before_control(self, request: object) -> None:
-        if is_under_load(request):
-            self._discard_replicated_kv()
-        elif not wire.reads(request) and not isinstance(request, ProfileReq):
+        if not (is_under_load(request) or wire.reads(request) or isinstance(request, ProfileReq)):
             self._renew_at = clock.monotonic() + RENEWAL_INTERVAL_S
             await self._suspend_all(recalls=isinstance(request, PauseGenerationReqInput) and request.mode != "abort")
 
@@ -176,26 +173,16 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
 
     # ---- corrupt KV ------------------------------------------------------------------------------------------------
 
-    def _discard_replicated_kv(self) -> None:
+    def discard_replicated_kv(self) -> None:
         """A holder may have copied this server's KV into its pool. It tells no further server in turn."""
-        if self._is_discard_passed_on or not self._plan.kevlar.sends_kv_to_siblings:
+        if not self._plan.kevlar.sends_kv_to_siblings:
             return
         for sibling in self._source.linked():
             if sibling.link is not None and sibling.is_connected and sibling.has_held_kv:
                 sibling.link.send(DiscardKv())
 
     def _discard_kv(self, name: str) -> None:
-        self._failover.spawn(self._discard_for(name))
-
-    async def _discard_for(self, name: str) -> None:
-        discards, manager = self._failover.discards, self._frontend.manager
-        await manager.mark_sibling_discard(True)  # or the discard could circle among the siblings for ever
-        discards.request(clock.monotonic(), f"Sibling {name} has found its KV corrupt")
-        await discards.result()
-        await manager.mark_sibling_discard(False)
-
-    def mark_sibling_discard(self, is_running: bool) -> None:
-        self._is_discard_passed_on = is_running
+        self._failover.discards.request(clock.monotonic(), f"Sibling {name} has found its KV corrupt", is_own=False)
 
     # ---- status and metrics ----------------------------------------------------------------------------------------
 

@@ -54,7 +54,7 @@ EXAMPLES: list[tuple[str, tuple[Any, ...], Any]] = [
     ("have_all_catch_up", (), InUse(0, [])),
     ("discard_kv", (None,), None),
     ("discard_kv", (None,), "no group serves"),
-    ("mark_sibling_discard", (True,), None),
+    ("discard_replicated_kv", (None,), None),
     ("begin_weight_update", (io.BeginWeightUpdateReqInput(selector="draft", rid="r"),), (True, "")),
     ("end_weight_update", (io.EndWeightUpdateReqInput(),), (False, "no weight update is open")),
     (

@@ -66,7 +66,7 @@ CALLS: dict[str, Signature] = {
     # From a follower to the first frontend, including every method that `weights.control_calls` runs there
     "have_all_catch_up": Signature("frontends", tuple[()], InUse),
     "discard_kv": Signature("manager", tuple[None], str | None),
-    "mark_sibling_discard": Signature("manager", tuple[bool]),
+    "discard_replicated_kv": Signature("manager", tuple[None]),
     "begin_weight_update": Signature("manager", tuple[BeginWeightUpdateReqInput], _Outcome),
     "end_weight_update": Signature("manager", tuple[EndWeightUpdateReqInput], _Outcome),
     "init_weights_update_group": Signature("manager", tuple[InitWeightsUpdateGroupReqInput], _Outcome),
