@@ -1,32 +1,36 @@
-"""What docs/reference/api.md lists exists, and works."""
+"""What docs/reference/api.md lists exists, and works. `test_public_variables.py` has the variables."""
 
 from __future__ import annotations
 
 import ast
 import importlib.util
 import json
+import logging
 import pkgutil
 import re
 import tomllib
-from functools import cache
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 from unittest import mock
 
 import pytest
 from fastapi import FastAPI
 
+from kevlar_testing import monitoring
+from kevlar_testing.api_page import first_column, table
+from kevlar_testing.fakes import metrics_steps
 from sglang_kevlar import __main__ as cli
 from sglang_kevlar.config import support_matrix
 from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.marks import Mark
 from sglang_kevlar.devices.server_plugin import DevicesPlugin
 from sglang_kevlar.engine import to_flags
 from sglang_kevlar.integrity.service import IntegrityService
-from sglang_kevlar.observability import dashboard
+from sglang_kevlar.observability import dashboard, events
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.workers.discovery import routes as workers
-from sglang_kevlar.server import endpoints, error_formats, probe_paths
+from sglang_kevlar.server import endpoints, error_formats, probe_paths, tracing
 from sglang_kevlar.server.error_formats import Framing
 from sglang_kevlar.server.feature_switches import SwitchesPlugin
 from sglang_kevlar.streams.resumable import endpoints as stream_endpoints
@@ -34,28 +38,6 @@ from sglang_kevlar.weights import trainer_routes
 from sglang_kevlar.weights.policy_versions import VersionConstraint, parse_constraint
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs/reference/api.md").read_text()
-
-
-def section(heading: str) -> str:
-    return PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-
-
-def table(heading: str) -> list[list[list[str]]]:
-    """The code spans in each cell of each row of the section's table."""
-    rows = [line for line in section(heading).splitlines() if line.startswith("|")][2:]
-    assert rows, f"docs/reference/api.md has no table under {heading}"
-    return [[re.findall(r"`([^`]+)`", cell) for cell in row.split("|")[1:-1]] for row in rows]
-
-
-def first_column(heading: str) -> list[str]:
-    return [name for row in table(heading) for name in row[0]]
-
-
-@cache
-def source() -> str:
-    files = [*(ROOT / "python").rglob("*.py"), ROOT / "docker/Dockerfile", ROOT / "scripts/setup"]
-    return "\n".join(file.read_text() for file in files)
 
 
 def test_listed_python_names_can_be_imported() -> None:
@@ -103,10 +85,15 @@ def test_the_page_lists_exactly_the_routes_that_are_added() -> None:
     assert set(first_column("HTTP routes")) == routes
 
 
-@pytest.mark.parametrize("name", first_column("Headers"))
-def test_listed_headers_are_spelled_as_in_the_source(name: str) -> None:
-    found = f'"{name.lower()}"' in source().lower()
-    assert found, "no string has this name"
+def test_listed_headers_are_strings_in_the_code() -> None:
+    """The tests of each header's feature send or read it. A comment or a docstring does not count here."""
+    unused = {name.lower() for name in first_column("Headers")}
+    for file in (ROOT / "python/sglang_kevlar").rglob("*.py"):
+        text = file.read_text().lower()
+        if any(f'"{name}"' in text for name in unused):  # parsing every file would take seconds
+            strings = (node.value for node in ast.walk(ast.parse(file.read_text())) if isinstance(node, ast.Constant))
+            unused -= {(each.decode("latin-1") if isinstance(each, bytes) else str(each)).lower() for each in strings}
+    assert not unused
 
 
 def fields_in(place: str) -> set[str]:
@@ -147,17 +134,32 @@ def test_each_listed_field_of_a_weight_version_takes_effect() -> None:
 
 
 def test_the_listed_fields_of_meta_info_are_written() -> None:
-    assert fields_in("meta_info.kevlar") <= keys_written_by("server/output_mixin.py")
+    assert fields_in("meta_info.kevlar") <= {*get_args(Mark), *keys_written_by("server/output_mixin.py")}
     written = keys_written_by("server/output_mixin.py", "weights/version_gate.py")
     assert fields_in("meta_info") <= {*written, "weight_versions"}  # SGLang writes that one
 
 
-@pytest.mark.parametrize(
-    "name", [*first_column("Environment variables"), *re.findall(r"`([^`]+)`", section("Metrics and events"))]
-)
-def test_listed_variables_and_telemetry_names_are_spelled_as_in_the_source(name: str) -> None:
-    found = name in source()  # Outside of the assert, which would print all of the source.
-    assert found
+def test_each_listed_metric_is_exported_with_its_labels(tmp_path: Path) -> None:
+    done = metrics_steps.run(["start", "record_every_metric", "record_rare_events", "scrape"], tmp_path)
+    assert done.returncode == 0, done.stderr
+    exported = monitoring.exposed(done.stdout)
+    for listed in first_column("Prometheus metrics", "metrics.md"):
+        name, *labels = re.findall(r"\w+", f"sglang_kevlar_{listed}")
+        found = exported.get(name, exported.get(f"{name}_count"))  # a histogram has only suffixed samples
+        assert found is not None and found >= set(labels), listed
+
+
+def test_an_event_is_json_on_the_listed_logger(caplog: pytest.LogCaptureFixture) -> None:
+    logger = logging.getLogger("sglang_kevlar.events")
+    with caplog.at_level(logging.INFO, logger.name), mock.patch.object(logger, "handle") as handle:
+        events.FailoverEvents(NoMetrics()).refused("a", "invalid", "a reason")
+    assert json.loads(handle.call_args.args[0].getMessage())["event"] == "refused"
+
+
+def test_a_migration_adds_the_listed_span() -> None:
+    context = mock.Mock()
+    tracing.redirect_span(context, mock.Mock(stall_s=0.5))
+    assert context.trace_slice.call_args.args[0].slice_name == "kevlar_redirect"
 
 
 @pytest.mark.parametrize(

@@ -50,6 +50,16 @@ class Steps:
             )
         self.metrics.kv(1, shadow_gauges(ShadowReader(SimpleNamespace(tp_size=1, pp_size=1), paths).status(1, 2)))
 
+    def record_rare_events(self) -> None:
+        """The metrics that have no series until their event happens."""
+        from sglang_kevlar.observability.metrics import CONDITIONS
+
+        for name, (_, labels) in CONDITIONS.items():
+            self.metrics.conditions(name, {labels})
+        self.metrics.siblings({"pod-1": 1}, {})
+        self.metrics.queue_move(0)
+        self.metrics.recovered(0, "reset", "")
+
     def join_groups(self) -> None:
         self.metrics.group(7, ready=True, epoch=3)
         self.metrics.kv(8, {})
