@@ -227,6 +227,9 @@ class ControlRequests:
             if channel.refusal(request) is None:
                 self._groups.send(channel, request)
 
+    def applied(self, request: Any, member: GroupEpoch) -> None:
+        """Called when a group has replied that ``request`` has succeeded."""
+
     def ended(self, request: Any) -> None:
         """Called when the wait for the replies to ``request`` is over."""
         if isinstance(request, FlushCacheReqInput):

@@ -74,6 +74,8 @@ class Broadcaster(Protocol):
 
     def broadcast(self, request: Any, members: Collection[GroupEpoch] | None = None) -> set[GroupEpoch]: ...
 
+    def applied(self, request: Any, member: GroupEpoch) -> None: ...
+
     def ended(self, request: Any) -> None: ...
 
     def disagree(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> bool: ...
@@ -187,6 +189,8 @@ class GroupCommunicator:
             self._late_replies[member] -= 1
         elif member in self._expected:
             self._replies[member] = reply
+            if messages_api.succeeded(reply):
+                self._control.applied(self.in_progress, member)
             self._changed.set()
 
     def awaits(self, member: GroupEpoch) -> bool:

@@ -49,6 +49,16 @@ class WeightsAdmin:
         #: None if this is the only frontend of its launch
         self.others: WeightFrontends | None = None
         self.rolling: RollingState = self._rolling_weights()
+        control.on_rollback = self._on_rollback
+
+    def _on_rollback(self) -> None:
+        self.name_weights()
+        if self.others is not None:
+            self._failover.spawn(self._tell_others(self.others))
+
+    @staticmethod
+    async def _tell_others(others: WeightFrontends) -> None:
+        await others.have_all_catch_up()
 
     def _rolling_weights(self) -> RollingUpdater:
         timeout = self.plan.kevlar.control_timeout
@@ -96,10 +106,9 @@ class WeightsAdmin:
 
     def name_weights(self) -> None:
         """Tell the tokenizer manager which weights new requests use."""
-        weights, version = self.changes.weights, self.changes.weight_version
-        if weights is not None:
+        if (weights := self.changes.weights) is not None:
             self.manager._update_model_path_info(weights.model_path, weights.load_format)
-        self.set_weight_version(version)
+        self.set_weight_version(self.changes.label)
         if self.manager.mm_processor is not None:
             self.manager.mm_processor.clear_preprocess_cache()
 

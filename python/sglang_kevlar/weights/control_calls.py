@@ -26,7 +26,7 @@ from sglang_kevlar.server.fan_out import GroupLostError, RefusedCallError
 from sglang_kevlar.weights.admin import WeightsAdmin
 from sglang_kevlar.weights.control_guards import WEIGHTS, drop_applied_tags, refuse_writing, why_refused
 from sglang_kevlar.weights.pulled import newest
-from sglang_kevlar.weights.update_log import FOR_TRAINER
+from sglang_kevlar.weights.update_log import FOR_TRAINER, RollbackReported
 
 #: SGLang's methods that may be called during a rolling update
 _WHILE_ROLLING = ("check_weights", "init_weights_update_group", "slow_down")
@@ -67,6 +67,8 @@ def _checked(admin: WeightsAdmin, name: str, method: Any) -> Any:
         if admin.others is None or admin.others.is_first:
             await admin.resolve_name(obj)
             if (reason := await why_refused(obj, admin.changes, admin.plan.kevlar.hang_timeout)) is not None:
+                if isinstance(obj, EndWeightUpdateReqInput) and admin.changes.is_rolled_back:
+                    admin.changes.record(RollbackReported())
                 if name not in WEIGHTS:
                     raise RefusedCallError(name, reason)
                 return (False, reason, 0) if name == "update_weights_from_disk" else (False, reason)

@@ -36,7 +36,7 @@ from sglang_kevlar.runtime.processes.port_probe import reach
 from sglang_kevlar.server.fan_out import RefusedCallError
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.weights.pulled import INDEX
-from sglang_kevlar.weights.update_log import UpdateLog, changes_weights
+from sglang_kevlar.weights.update_log import FOR_TRAINER, UpdateLog, changes_weights
 
 if TYPE_CHECKING:
     from sglang_kevlar.server.failover import SglangFailover
@@ -49,6 +49,10 @@ WEIGHTS = (
     "update_weights_from_distributed",
     "update_weights_from_ipc",
     "update_weights_from_tensor",
+)
+ROLLED_BACK = (
+    "this weight update was rolled back, because all worker groups have restarted since begin_weight_update: "
+    "begin it again, and send all of its weights"
 )
 #: how long to wait for a trainer to listen at its rendezvous address
 TRAINER_TIMEOUT_S = 30.0
@@ -122,6 +126,9 @@ async def why_refused(request: Any, changes: UpdateLog, longest_step: float) -> 
     if isinstance(request, BeginWeightUpdateReqInput) and changes.update_open:
         return "a weight update is open already: call end_weight_update first"
     inside = (EndWeightUpdateReqInput, UpdateWeightsFromDistributedReqInput, UpdateWeightsFromTensorReqInput)
+    begins_for_trainer = isinstance(request, BeginWeightUpdateReqInput) and request.rid == FOR_TRAINER
+    if changes.is_rolled_back and (begins_for_trainer or isinstance(request, inside)):
+        return ROLLED_BACK
     if isinstance(request, inside) and not changes.update_open:
         return "no weight update is open: call begin_weight_update first"
     if changes_weights(request) and GPU_MEMORY_TYPE_WEIGHTS in changes.released and saves_memory():

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from fastapi import HTTPException
@@ -44,7 +44,7 @@ from sglang_kevlar.weights.control_guards import IDLE_TIMEOUT_S, needs_idle_grou
 from sglang_kevlar.weights.kept_changes import KeptChanges
 from sglang_kevlar.weights.peer_copy import WeightTransfers
 from sglang_kevlar.weights.rolling_state import ROLLING
-from sglang_kevlar.weights.update_log import OpenUpdateLost, UpdateLog, changes_weights
+from sglang_kevlar.weights.update_log import REVERSIBLE_UPDATES, UpdateLog, changes_weights
 from sglang_kevlar.weights.update_split import UpdateGroups
 
 logger = logging.getLogger(__name__)
@@ -104,6 +104,8 @@ class ReplayingControlRequests(ControlRequests):
         self.rolling: _RollingUpdate | None = None
         #: see `KeptChangesHooks`
         self.kept_changes: Mapping[int, KeptChanges] = {}
+        #: called when an open update was rolled back, and with it the weight version that it had set
+        self.on_rollback: Callable[[], None] = lambda: None
 
     @property
     def paused(self) -> bool:
@@ -152,16 +154,19 @@ class ReplayingControlRequests(ControlRequests):
             raise HTTPException(409, f"{type(request).__name__}: {ROLLING}")
         messages = self.update_groups.messages(request, channels.keys())
         if self._changes.is_recent(request):  # the first group has applied it
-            for channel in channels.values():
-                channel.lifecycle.has_all_updates = True
-            self._changes.save_groups()
+            # Files may load on one host and not on another, so for them only the group's own reply counts.
+            if not isinstance(request, UpdateWeightFromDiskReqInput):
+                for channel in channels.values():
+                    channel.lifecycle.has_all_updates = True
+                self._changes.save_groups()
         elif self._changes.is_change(request):
             if isinstance(request, ADAPTER_CHANGES):
                 request.rid = None  # a client may have set it (`weights.adapter_replay`)
-            for channel in self._groups.channels.values():
-                channel.lifecycle.has_all_updates &= (channel.group, channel.epoch) in channels
+            if not isinstance(request, REVERSIBLE_UPDATES):
+                for channel in self._groups.channels.values():
+                    channel.lifecycle.has_all_updates &= (channel.group, channel.epoch) in channels
         try:
-            self._changes.record(request)
+            self._changes.record(request, channels.values())
         except HTTPException:
             self._retract(request, type(request).__name__)
             raise
@@ -187,6 +192,14 @@ class ReplayingControlRequests(ControlRequests):
         if weights:
             self._serve_weights(channels.values())
         return sent
+
+    def applied(self, request: Any, member: GroupEpoch) -> None:
+        if not self._changes.is_recent(request):
+            return
+        self._changes.confirm(request)
+        if isinstance(request, REVERSIBLE_UPDATES):
+            self._groups.channels[member[0]].lifecycle.has_all_updates = True
+        self._changes.save_groups()
 
     def ended(self, request: Any) -> None:
         super().ended(request)
@@ -222,16 +235,19 @@ class ReplayingControlRequests(ControlRequests):
     def group_lost(self, member: GroupEpoch) -> None:
         super().group_lost(member)
         self._transfers.group_lost(member)
-        if not self._up_to_date() and not self._update_is_remote and self._changes.update_open:
-            logger.warning(
-                "the last worker group with an open weight update was lost: groups start with the old weights"
-            )
-            self._changes.record(OpenUpdateLost())
-            self._serve_weights(())
+        self._roll_back_lost_update()
         self._replayed.pop(member, None)
         replay = self._replaying.get(member)
         if replay is not None and not replay.done():
             replay.set_exception(ConnectionError("the group was lost"))
+
+    def _roll_back_lost_update(self) -> None:
+        if self._up_to_date() or self._update_is_remote or not self._changes.update_open:
+            return
+        logger.warning("the last worker group with an open weight update was lost: groups start with the old weights")
+        self._changes.roll_back_open_update()
+        self._serve_weights(())
+        self.on_rollback()
 
     def weights_are_lost(self) -> bool:
         """Whether the last group with the current weights is lost. No group serves until an update from disk."""
@@ -250,7 +266,7 @@ class ReplayingControlRequests(ControlRequests):
         if self._awaited is not None:
             raise HTTPException(409, "update_weights_from_disk: another update is already waiting for a worker group")
         self.check(request, ())
-        self._changes.record(request)
+        self._changes.record(request, recipients=())
         self._serve_weights(())
         self._awaited = (request, asyncio.get_running_loop().create_future())
         try:
@@ -272,7 +288,10 @@ class ReplayingControlRequests(ControlRequests):
 
         Returns None, or why the group must not serve (`ResponseSink.prepare_group`).
         """
-        if self._changes.is_doubtful(channel.place.name):
+        for repair in self._changes.take_repairs(channel):
+            await self._replay(channel, repair)  # it fails if there is nothing to undo
+        if self._changes.is_doubtful(channel):
+            self._changes.forget_doubt(channel)
             return "its weights were being changed when the frontend was lost, and are not known"
         self._changes.restore_weights_id(channel)
         # Each frontend numbers the epochs of remote groups itself, so a previous frontend's numbers mean nothing.
@@ -367,7 +386,7 @@ class ReplayingControlRequests(ControlRequests):
                     return reason
                 applied = _not_among(applied, outdated[:1])
             elif missing := _not_among(wanted, applied):
-                if (reason := await self._apply_update(channel, missing[0], rolling)) is not None:
+                if (reason := await self._apply_update(channel, missing[0])) is not None:
                     return reason
                 applied.append(missing[0])
             elif not new and (corpus := self._changes.corpora.next_missing(corpora)) is not None:
@@ -390,16 +409,17 @@ class ReplayingControlRequests(ControlRequests):
             return "the update whose weights it copied was rolled back meanwhile"
         return None
 
-    async def _apply_update(self, channel: Channel, change: Any, rolling: _RollingUpdate | None) -> str | None:
+    async def _apply_update(self, channel: Channel, change: Any) -> str | None:
         """Replay one update, and pass the result to a request that awaits it. Returns None, or why it failed."""
         reason = await self._idle(channel) if changes_weights(change) else None
         if reason is None:
-            if rolling is not None and change is self._changes.weights:
-                try:
-                    self._changes.sent_to(channel.place.name)
-                except OSError as error:
-                    return f"its weight update cannot be saved to the update log: {error}"
+            try:
+                self._changes.sent_to(change, channel)
+            except OSError as error:
+                return f"its update cannot be saved to the update log: {error}"
             reason = await self._replay(channel, change)
+        if reason is None and change is self._changes.weights:
+            self._changes.confirm(change)
         if self._awaited is not None and self._awaited[0] is change and not self._awaited[1].done():
             self._awaited[1].set_result(reason)
         return reason
@@ -415,8 +435,6 @@ class ReplayingControlRequests(ControlRequests):
         """Record which weights and updates the group has now. ``old``: it got the old weights of ``rolling``."""
         channel.lifecycle.weights = rolling.old if old and rolling is not None else self._changes.content
         self._groups.compare_weights(channel.lifecycle)
-        if rolling is not None and not old:
-            self._changes.proven()
         channel.lifecycle.has_all_updates = not old
         self._changes.save_groups()
         self._replayed[channel.group, channel.epoch] = [one for one in applied if self._changes.is_recent(one)]
@@ -496,6 +514,7 @@ class ReplayingControlRequests(ControlRequests):
         self._changes.corpora.retract(request)
         if is_change := self._changes.is_change(request):
             self._retract(request, name)
+            self._roll_back_lost_update()  # the request may have been the end of that update
         for (group, epoch), why in failed.items():
             if spoiled(why) or (is_change and why.startswith(NO_REPLY_MARKER)):
                 self._restart(group, epoch, f"{name} failed there: {why}")

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-#: the version of the weights loaded at startup, unless --weight-version sets another
-AT_START = "default"
+from sglang_kevlar.core.weight_labels import DEFAULT_LABEL, is_derived
+
 #: trainers count from this version, which they never publish
 _FIRST_VERSION = "0"
 #: older versions are forgotten
@@ -57,7 +57,7 @@ def _name(field: dict[object, object], key: str) -> str | None:
 
 
 def _normalized(version: str) -> str:
-    return _FIRST_VERSION if version == AT_START else version
+    return _FIRST_VERSION if version == DEFAULT_LABEL else version
 
 
 class PublishedVersions:
@@ -93,6 +93,8 @@ class PublishedVersions:
     def _follows(self, version: str, least: str) -> bool:
         if version == least:
             return True
+        if is_derived(version):
+            return False  # no trainer has published it, so it may be older or newer
         if least in self.order:
             return version in self.order and self.order.index(version) > self.order.index(least)
         # The minimum version was never served here: it is yet to come, or was skipped for a newer one.

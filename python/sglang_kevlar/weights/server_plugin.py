@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from fastapi import FastAPI, Request
-from sglang.srt.runtime_context import get_lora
+from sglang.srt.runtime_context import get_lora, get_serving
 
 from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.config.plan import LaunchPlan, Paths
@@ -46,7 +46,8 @@ class WeightsPlugin(ServerPlugin):
     ) -> ControlRequests:
         plan = self._plan
         start_adapters = frozenset(ref.lora_name for ref in get_lora().lora_paths or ())
-        self._changes = UpdateLog(start_adapters, self._paths.changes, LoadRecords(self._paths.loads))
+        loads = LoadRecords(self._paths.loads)
+        self._changes = UpdateLog(start_adapters, self._paths.changes, loads, get_serving().weight_version)
         self._control = ReplayingControlRequests(
             failover,
             flush_stored_kv,

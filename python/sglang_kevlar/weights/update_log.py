@@ -7,6 +7,8 @@ disk, adapters, the weight version, settings of ``/set_internal_state``, a pause
 Updates from tensors, a distributed group or IPC reach only the running processes and cannot be replayed. After such an
 update, a new group copies the weights from a peer (`weights.peer_copy`). Until the copy succeeds, the new group does
 not serve, and /kevlar/status says why. So groups never serve different weights unnoticed.
+
+An update is done only when a group has confirmed it. Until then, the file for the next frontend does not call it done.
 """
 
 from __future__ import annotations
@@ -44,8 +46,10 @@ from sglang.srt.managers.io_struct import (
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.weight_labels import DEFAULT_LABEL, unconfirmed_label
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.upstream.adapter import messages_api
+from sglang_kevlar.weights.adapter_replay import ADAPTER_LOADS, undoing
 from sglang_kevlar.weights.messages import LIVE_UPDATES, LOGGED_UPDATE_PREFIX, last_update_of
 from sglang_kevlar.worker.messages import WEIGHT_UPDATES
 
@@ -129,6 +133,15 @@ class OpenUpdateLost:
     """Recorded when the last group with an open update (`begin_weight_update`) is lost. Rolls that update back."""
 
 
+class RollbackReported:
+    """Recorded when the trainer's call to end an update that was rolled back has been refused."""
+
+
+#: Updates that a group may fail and then serve on. If the frontend crashes before a group has confirmed one, it counts
+#: as not made. An update of running processes cannot be undone, so it counts, under an `unconfirmed_label`.
+REVERSIBLE_UPDATES = (UpdateWeightFromDiskReqInput, *ADAPTER_LOADS, SetInternalStateReq)
+
+
 def changes_weights(request: Any) -> bool:
     return isinstance(request, WEIGHT_UPDATES)
 
@@ -154,12 +167,41 @@ class _Changes:
     before: _Changes | None = None
     #: whether a frontend has begun the open update on behalf of a trainer, and so must end it
     for_trainer: bool = False
+    #: whether an update that a trainer began was rolled back, and the trainer may still send the rest of it
+    is_rolled_back: bool = False
+
+
+@dataclass(eq=False)
+class _Update:
+    """A request that can still be rolled back."""
+
+    request: Any
+    #: the name of the weights that result from it
+    content: WeightsName
+    #: whether a group has applied it
+    is_confirmed: bool = True
+    #: until then, the epoch of each group that it was sent to, by the group's name
+    recipients: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass
+class _Saved:
+    """What the next frontend needs to know."""
+
+    changes: _Changes
+    #: the epoch of each local group that has all of `changes`
+    having: dict[int, int]
+    #: by name, the epoch of each group whose weights are unknown
+    doubtful: dict[str, int]
+    #: by name, the requests that give a group `changes`, whether or not it has applied an unconfirmed update
+    repairs: dict[str, list[Any]]
+    weights_ids: dict[int, tuple[int, str]]
 
 
 def _after_update_from_disk(now: _Changes, request: UpdateWeightFromDiskReqInput, content: WeightsName) -> _Changes:
     version = now.version if request.weight_version is None else None
     loaded = replace(now, weights=request, version=version, content=content, not_replayable=None, before=None)
-    loaded = replace(loaded, had_files=os.path.exists(request.model_path))
+    loaded = replace(loaded, had_files=os.path.exists(request.model_path), is_rolled_back=False)
     if now.before is None:
         return loaded
     # An update is open, so a starting group must still wait for its end.
@@ -180,6 +222,7 @@ def _after_live_update(now: _Changes, request: Any, content: WeightsName) -> _Ch
     before = None if isinstance(request, EndWeightUpdateReqInput) else now.before
     for_trainer = now.for_trainer
     if before is None and isinstance(request, BeginWeightUpdateReqInput):
+        now = replace(now, is_rolled_back=False)
         before, for_trainer = now, request.rid == FOR_TRAINER
     return replace(now, version=version, content=content, not_replayable=why, before=before, for_trainer=for_trainer)
 
@@ -187,9 +230,17 @@ def _after_live_update(now: _Changes, request: Any, content: WeightsName) -> _Ch
 def _without_open_update(now: _Changes) -> _Changes:
     if (before := now.before) is None:
         return now
-    weights, version = before.weights, before.version
-    why, content = before.not_replayable, before.content
-    return replace(now, weights=weights, version=version, content=content, not_replayable=why, before=None)
+    return replace(
+        now,
+        weights=before.weights,
+        had_files=before.had_files,
+        version=before.version,
+        content=before.content,
+        not_replayable=before.not_replayable,
+        before=None,
+        # Otherwise the update was a single call, which has failed.
+        is_rolled_back=not now.for_trainer,
+    )
 
 
 def _without_files(now: _Changes) -> _Changes:
@@ -205,16 +256,21 @@ class UpdateLog:
     """The updates since the launch, compacted to those that still matter, such as the last weights."""
 
     def __init__(
-        self, start_adapters: frozenset[str], file: str | None = None, loads: LoadRecords | None = None
+        self,
+        start_adapters: frozenset[str],
+        file: str | None = None,
+        loads: LoadRecords | None = None,
+        start_label: str = DEFAULT_LABEL,
     ) -> None:
         """``start_adapters`` are the names from --lora-paths, which every new group has.
 
         ``file`` persists the log for the next frontend, in case this one crashes. It is a pickle in the private run
         directory. Without a file, the log is lost when this process exits. ``loads`` tells this host's starting ranks
-        which weights they will get.
+        which weights they will get. ``start_label`` is the value of --weight-version.
         """
         self.corpora = AddedCorpora(None if file is None else f"{file}.corpora", self._mark_changes)
         self._start_adapters = start_adapters
+        self._start_label = start_label
         self._file = file
         self._loads = loads
         self._changes = _Changes()
@@ -224,20 +280,18 @@ class UpdateLog:
         self._had: dict[int, int] = {}
         #: by group: the last epoch whose weights an update has replaced, and the id that they had afterwards
         self._weights_ids: dict[int, tuple[int, str]] = {}
-        #: names of the groups that may have been loading new weights when a frontend crashed
-        self._doubtful: set[str] = set()
-        #: `_changes` equals `_settled` with the requests in `_recent` applied, so a recent request can be rolled back.
-        #: Each request is stored with the name of the weights that result from it.
+        #: see `_Saved`
+        self._doubtful: dict[str, int] = {}
+        self._repairs: dict[str, list[Any]] = {}
+        #: `_changes` equals `_settled` with the updates in `_recent` applied, so a recent one can be rolled back.
         self._settled = self._changes
-        self._recent: deque[tuple[Any, WeightsName]] = deque()
+        self._recent: deque[_Update] = deque()
         #: inode and modification time of the file when it was last read
         self._file_stamp: tuple[int, int] | None = None
         #: whether a previous frontend, or another of this launch, has left a log
         self.inherited = self.reload_from_disk()
         #: the state before the current rolling update; None outside a rolling update
         self._old: _Changes | None = None
-        #: whether a rolling update is in progress that no group has applied yet
-        self._unproven = False
 
     def reload_from_disk(self) -> bool:
         """Reload the file if it has changed since the last read. Returns whether the file exists.
@@ -247,11 +301,16 @@ class UpdateLog:
         if self._file is None:
             return False
         try:
-            with open(self._file, "rb") as saved:
-                status = os.fstat(saved.fileno())
+            with open(self._file, "rb") as file:
+                status = os.fstat(file.fileno())
                 if (read := (status.st_ino, status.st_mtime_ns)) != self._file_stamp:
-                    self._changes, self._had, self._doubtful, self._weights_ids = pickle.load(saved)
-                    self._settled, self._file_stamp = self._changes, read
+                    saved: _Saved = pickle.load(file)
+                    self._changes = self._settled = saved.changes
+                    self._had = saved.having
+                    self._doubtful = saved.doubtful
+                    self._repairs = saved.repairs
+                    self._weights_ids = saved.weights_ids
+                    self._file_stamp = read
                     self._recent.clear()
         except FileNotFoundError:
             return False
@@ -275,7 +334,7 @@ class UpdateLog:
 
     def is_change(self, request: Any) -> bool:
         """Whether ``request`` makes the groups that apply it differ from those that do not."""
-        return self._after(self._changes, request, CHANGING) is not self._changes
+        return self._after(self._changes, _Update(request, CHANGING)) is not self._changes
 
     def has_all(self, group: int, epoch: int) -> bool:
         """Whether this epoch of a group had all updates when the file was read."""
@@ -311,7 +370,6 @@ class UpdateLog:
     def _save(self) -> None:
         if self._file is None:
             return
-        changes = self._old if self._unproven and self._old is not None else self._changes
         known = {group: channel.lifecycle for group, channel in self.channels.items() if not channel.remote}
         having = {group: epoch for group, epoch in self._had.items() if group not in known}
         having |= {
@@ -320,10 +378,32 @@ class UpdateLog:
             if lifecycle.has_all_updates and not lifecycle.is_over
         }
         self._mark_changes()
-        write_atomically(self._file, pickle.dumps((changes, having, self._doubtful, self._weights_ids)))
+        saved = _Saved(self._changes, having, dict(self._doubtful), dict(self._repairs), self._weights_ids)
+        if not all(update.is_confirmed for update in self._recent):
+            self._leave_out_unconfirmed(saved)
+        write_atomically(self._file, pickle.dumps(saved))
         if self._loads is not None:
             # Until a rolling update has ended, a starting group may have to serve the old weights.
             self._loads.set_last_update(last_update_of((self._old or self._changes).weights))
+
+    def _leave_out_unconfirmed(self, saved: _Saved) -> None:
+        """The next frontend will not hear whether these updates have succeeded."""
+        saved.changes = self._settled
+        for update in self._recent:
+            request, repair = update.request, None
+            if update.is_confirmed or not isinstance(request, REVERSIBLE_UPDATES):
+                saved.changes = self._after(saved.changes, update)
+            if update.is_confirmed:
+                continue
+            if isinstance(request, UpdateWeightFromDiskReqInput):
+                saved.doubtful |= update.recipients
+            elif isinstance(request, ADAPTER_LOADS):
+                repair = undoing(request)
+            elif (label := messages_api.weight_version(request)) is not None:
+                repair = UpdateWeightVersionReqInput(new_version=unconfirmed_label(label))
+                saved.changes = replace(saved.changes, version=repair)
+            if repair is not None:
+                saved.repairs |= {name: [*saved.repairs.get(name, ()), repair] for name in update.recipients}
 
     def _mark_changes(self) -> None:
         """For the launcher, which cannot read the log (`Paths.has_changes`). Raises OSError."""
@@ -333,26 +413,30 @@ class UpdateLog:
         else:
             marker.touch()
 
-    def record(self, request: Any) -> None:
-        """Record a request that is being sent to the groups, unless it changes nothing or is already recorded.
+    def record(self, request: Any, recipients: Collection[Channel] | None = None) -> None:
+        """Record a request, unless it changes nothing or is already recorded.
+
+        ``recipients``: the groups to which the request is about to be sent. It is unconfirmed until `confirm`. None
+        for a change that needs no group's confirmation.
 
         Raises HTTPException 507 when the disk is full, except for a pause or its end. The request must then not be sent
         to any group.
         """
         if self.is_recent(request):
             return
-        content = WeightsName(uuid.uuid4().hex)
-        changes = self._after(self._changes, request, content)
+        update = _Update(request, WeightsName(uuid.uuid4().hex), is_confirmed=recipients is None)
+        update.recipients = {channel.place.name: channel.epoch for channel in recipients or ()}
+        changes = self._after(self._changes, update)
         if changes is self._changes:
             return
         if isinstance(request, UpdateWeightFromDiskReqInput):
-            request.rid = f"{LOGGED_UPDATE_PREFIX}{content}"
+            request.rid = f"{LOGGED_UPDATE_PREFIX}{update.content}"
         before = self._changes, self._settled, self._recent.copy(), self._had
-        self._recent.append((request, content))
+        self._recent.append(update)
         if len(self._recent) > _MAX_RECENT_UPDATES:
-            self._settled = self._after(self._settled, *self._recent.popleft())
+            self._settled = self._after(self._settled, self._recent.popleft())
         self._changes = changes
-        if self._old is None:
+        if update.is_confirmed or not isinstance(request, REVERSIBLE_UPDATES):
             self._had = {}  # groups that are not connected miss this update
         try:
             self._save()
@@ -367,15 +451,55 @@ class UpdateLog:
 
     def is_recent(self, request: Any) -> bool:
         """Whether ``request`` is an update that can still be rolled back."""
-        return any(request is recorded for recorded, _ in self._recent)
+        return any(update.request is request for update in self._recent)
+
+    def _unconfirmed(self, request: Any) -> _Update | None:
+        return next((update for update in self._recent if update.request is request and not update.is_confirmed), None)
+
+    def sent_to(self, request: Any, channel: Channel) -> None:
+        """Record that ``request`` is about to be replayed to a group. Raises OSError."""
+        if (update := self._unconfirmed(request)) is not None:
+            update.recipients[channel.place.name] = channel.epoch
+            self._save()
+
+    def confirm(self, request: Any) -> None:
+        """Record that a group has applied ``request``. The caller knows which groups have all updates now, and must
+        call `save_groups`."""
+        if (update := self._unconfirmed(request)) is None:
+            return
+        update.is_confirmed = True
+        if isinstance(request, REVERSIBLE_UPDATES):
+            self._had = {}
+            for channel in self.channels.values():
+                channel.lifecycle.has_all_updates = False
+
+    def is_doubtful(self, channel: Channel) -> bool:
+        """Whether a group may have a part of an update, or all of one that no frontend has heard the result of."""
+        epoch = self._doubtful.get(channel.place.name)
+        # Each frontend numbers the epochs of remote groups itself.
+        return epoch is not None and (channel.remote or epoch == channel.epoch)
+
+    def forget_doubt(self, channel: Channel) -> None:
+        """Call this when a doubtful group is restarted."""
+        if channel.remote:
+            del self._doubtful[channel.place.name]
+
+    def take_repairs(self, channel: Channel) -> list[Any]:
+        """The `_Saved.repairs` of a group that has just connected."""
+        return self._repairs.pop(channel.place.name, [])
+
+    def roll_back_open_update(self) -> None:
+        """Call this when no serving group has the open update. One that has yet to connect must not serve it."""
+        self._doubtful |= {str(group): epoch for group, epoch in self._had.items()}
+        self.record(OpenUpdateLost())
 
     def settle(self, in_progress: Collection[Any]) -> None:
         """Drop the requests that can no longer fail, because one of them may hold all weights of a model.
 
         ``in_progress``: the requests that still await replies from groups.
         """
-        while self._recent and all(self._recent[0][0] is not request for request in in_progress):
-            self._settled = self._after(self._settled, *self._recent.popleft())
+        while self._recent and all(self._recent[0].request is not request for request in in_progress):
+            self._settled = self._after(self._settled, self._recent.popleft())
 
     def check_weight_files(self) -> None:
         """Check that the weight files still exist, before a starting group gets them. Trainers delete old checkpoints.
@@ -398,65 +522,37 @@ class UpdateLog:
         ones.
         """
         assert self._old is None
-        self._old, self._unproven = self._changes, True
+        self._old = self._changes
         try:
-            self.record(request)
+            self.record(request, recipients=())
         except HTTPException:
-            self._old, self._unproven = None, False
+            self._old = None
             raise
 
-    def sent_to(self, name: str) -> None:
-        """Record that the rolling update is being sent to the group ``name``.
-
-        If the frontend crashes now, the weights of that group are unknown.
-        """
-        if self._unproven:
-            self._doubtful.add(name)
-            self._save()
-
-    def is_doubtful(self, name: str) -> bool:
-        """Whether a previous frontend crashed while this group was loading weights, so that its weights are unknown.
-
-        This call clears the mark, because the caller restarts the group.
-        """
-        if self._unproven or name not in self._doubtful:
-            return False
-        self._doubtful.discard(name)
-        self.save_groups()
-        return True
-
-    def proven(self) -> None:
-        """Record that the first group has applied the rolling update."""
-        if self._unproven:
-            self._unproven = False
-            self._had = {}
-            for channel in self.channels.values():
-                channel.lifecycle.has_all_updates = False
-            self._doubtful.clear()
-            self.save_groups()
-
     def end_rolling(self) -> None:
-        self._old, self._unproven = None, False
-        self._doubtful.clear()
+        self._old = None
         self.save_groups()
 
     def retract(self, request: Any) -> None:
         """Roll back ``request``, because no group has applied it. Other updates stay, including later ones."""
-        remaining = deque(change for change in self._recent if change[0] is not request)
+        remaining = deque(update for update in self._recent if update.request is not request)
         if len(remaining) == len(self._recent):
             return
         self._recent = remaining
         self._changes = self._settled
-        for change in remaining:
-            self._changes = self._after(self._changes, *change)
+        for update in remaining:
+            self._changes = self._after(self._changes, update)
         self.save_groups()
 
-    def _after(self, now: _Changes, request: Any, content: WeightsName) -> _Changes:
-        """The state after ``request``. Returns the object ``now`` itself if the request changes nothing."""
+    def _after(self, now: _Changes, update: _Update) -> _Changes:
+        """The state after ``update``. Returns the object ``now`` itself if the update changes nothing."""
+        request, content = update.request, update.content
         if isinstance(request, UpdateWeightFromDiskReqInput):
             return _after_update_from_disk(now, request, content)
         if isinstance(request, OpenUpdateLost):
             return _without_open_update(now)
+        if isinstance(request, RollbackReported):
+            return replace(now, is_rolled_back=False)
         if isinstance(request, LIVE_UPDATES):
             return _after_live_update(now, request, content)
         if isinstance(request, UpdateWeightVersionReqInput):
@@ -510,6 +606,17 @@ class UpdateLog:
         """The weight version, or None if it was never changed."""
         version, weights = self._changes.version, self._changes.weights
         return version.new_version if version is not None else weights and weights.weight_version
+
+    @property
+    def label(self) -> str:
+        """The weight version, including that of the command line."""
+        version = self.weight_version
+        return self._start_label if version is None else version
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """Whether the update that a trainer is sending was rolled back, so that the rest of it must be refused."""
+        return self._changes.is_rolled_back
 
     @property
     def paused(self) -> bool:

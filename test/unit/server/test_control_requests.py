@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import Callable, Coroutine
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -23,6 +24,8 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     BeginWeightUpdateReqInput,
     BeginWeightUpdateReqOutput,
     DestroyWeightsUpdateGroupReqInput,
+    EndWeightUpdateReqInput,
+    EndWeightUpdateReqOutput,
     FlushCacheReqInput,
     FlushCacheReqOutput,
     FreezeGCReq,
@@ -61,7 +64,8 @@ from sglang_kevlar.worker.messages import RefusedReqOutput  # noqa: E402
 class World:
     """Fake groups that record the messages they are sent. The test triggers their replies."""
 
-    def __init__(self, timeout: float = 20.0, parts: int = 1) -> None:
+    def __init__(self, timeout: float = 20.0, parts: int = 1, file: Path | None = None) -> None:
+        """``file``: of the update log. A second world with the same file is the next frontend."""
         self.channels: dict[int, Any] = {}
         #: all groups, if some are lost
         self.known: list[int] = []
@@ -78,7 +82,7 @@ class World:
         self.flushing = False
         #: whether the groups are idle, and so confirm a flush immediately
         self.idle = True
-        self.changes = UpdateLog(frozenset())
+        self.changes = UpdateLog(frozenset(), file and str(file))
         self.worker_groups = SimpleNamespace(
             kill=lambda group, epoch, why: self.killed.append((group, epoch)),
             ids=lambda: sorted(self.known or self.channels),
@@ -128,7 +132,7 @@ class World:
             lifecycle=lifecycle(group, epoch, "out_of_rotation" if up_to_date else "joining", weights="0"),
             closed=False,
             remote=False,
-            place=Place("here"),
+            place=Place(str(group)),
             refusal=lambda request: None,
         )
         return self.channels[group]
@@ -562,7 +566,7 @@ def test_no_kv_is_replicated_until_all_groups_have_flushed() -> None:
 def test_group_gets_no_new_weights_while_the_log_cannot_be_saved(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next frontend would not know which weights the group has."""
 
-    def full(name: str) -> None:
+    def full(request: Any, channel: Any) -> None:
         raise OSError("No space left on device")
 
     async def script(w: World) -> None:
@@ -820,14 +824,75 @@ def test_a_request_that_raises_in_a_scheduler_is_refused_with_the_cause() -> Non
     play(script)
 
 
-def test_group_that_a_crashed_frontend_was_updating_restarts() -> None:
-    async def script(w: World) -> None:
-        w.changes._doubtful.add("here")
-        w.changes._had = {0: 1}
-        assert "are not known" in str(await w.control.prepare(w.channel(0, up_to_date=False)))
-        assert await w.control.prepare(w.channel(0, 2, up_to_date=False)) is None
+async def two_groups(file: Path) -> World:
+    w = World(file=file)
+    for group in (0, 1):
+        assert await w.control.prepare(w.channel(group, up_to_date=False)) is None
+        w.channels[group].lifecycle.join()
+    return w
 
-    play(script)
+
+async def test_after_a_frontend_crash_an_unconfirmed_update_from_disk_is_not_made(tmp_path: Path) -> None:
+    w = await two_groups(tmp_path / "log")
+    await begin(w.disk(UpdateWeightFromDiskReqInput(model_path="/w", weight_version="new")))
+    after = World(file=tmp_path / "log")
+    assert after.changes.label == "default" and after.changes.is_empty
+    assert "are not known" in str(await after.control.prepare(after.channel(0, up_to_date=False)))
+    assert after.changes.has_all(1, 1), "it was not sent the update, and may have the only copy of its weights"
+    assert await after.control.prepare(after.channel(0, 2, up_to_date=False)) is None and not after.sent
+
+
+async def test_after_a_frontend_crash_only_groups_that_have_confirmed_an_update_count_as_updated(tmp_path: Path):
+    w = await two_groups(tmp_path / "log")
+    await begin(w.disk(UpdateWeightFromDiskReqInput(model_path="/w", weight_version="new")))
+    for group in (0, 1):
+        w.answer(group, done())
+        await steps()
+        after = World(file=tmp_path / "log")
+        assert after.changes.label == "new" and after.changes.has_all(group, 1)
+        assert after.changes.has_all(1, 1) is (group == 1)
+        assert not after.changes.is_doubtful(after.channel(group))
+
+
+async def test_after_a_frontend_crash_an_unconfirmed_adapter_is_unloaded(tmp_path: Path) -> None:
+    w = await two_groups(tmp_path / "log")
+    await begin(w.lora(load()))
+    after = World(file=tmp_path / "log")
+    preparing = [await begin(after.control.prepare(after.channel(group, up_to_date=False))) for group in (0, 1)]
+    assert [(group, type(message)) for group, message in after.sent] == [(0, UnloadLoRAAdapterReqInput)]
+    after.answer(0, LoRAUpdateOutput(success=False, error_message="it is not loaded"))
+    assert await asyncio.gather(*preparing) == [None, None] and not after.changes.adapters
+
+
+async def test_after_a_frontend_crash_weights_in_memory_serve_but_not_under_an_unconfirmed_label(tmp_path: Path):
+    w = await two_groups(tmp_path / "log")
+    await begin(w.live(UpdateWeightsFromDistributedReqInput(names=[], dtypes=[], shapes=[], weight_version="2")))
+    after = World(file=tmp_path / "log")
+    preparing = await begin(after.control.prepare(after.channel(0, up_to_date=False)))
+    assert after.sent[0][1].new_version == after.changes.label == "2+unconfirmed"
+    after.answer(0, UpdateWeightVersionReqOutput())
+    assert await preparing is None
+
+
+async def test_a_group_that_connects_after_a_rollback_does_not_serve_its_half_of_the_update(tmp_path: Path) -> None:
+    w = await two_groups(tmp_path / "log")
+    w.changes.record(BeginWeightUpdateReqInput())
+    after = World(file=tmp_path / "log")
+    assert await after.control.prepare(after.channel(0, 2, up_to_date=False)) is not None
+    after.lose(0)
+    assert after.changes.is_rolled_back
+    assert "are not known" in str(await after.control.prepare(after.channel(1, up_to_date=False)))
+
+
+async def test_an_update_is_rolled_back_when_its_last_group_is_lost_while_it_ends() -> None:
+    w = World()
+    w.channel(0)
+    w.changes.record(BeginWeightUpdateReqInput())
+    ending = await begin(w.control.communicator("end", EndWeightUpdateReqOutput)(EndWeightUpdateReqInput()))
+    w.lose(0)
+    with pytest.raises(HTTPException, match="lost before they replied"):
+        await ending
+    assert w.changes.is_rolled_back and w.changes.is_empty
 
 
 @pytest.mark.parametrize("refuses", [False, True])

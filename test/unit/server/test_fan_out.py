@@ -36,6 +36,8 @@ class Groups:
 
     async def ready(self, name: str, request: Any) -> None: ...
 
+    def applied(self, request: Any, member: tuple[int, int]) -> None: ...
+
     def ended(self, request: Any) -> None:
         self.over.append(request)
 

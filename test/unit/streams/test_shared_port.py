@@ -406,6 +406,7 @@ async def test_a_follower_out_of_file_descriptors_retries_preparing_a_group() ->
             raise problem
 
     changes = MagicMock(reload_from_disk=reload_from_disk, has_all=lambda group, epoch: True, content="new")
+    changes.is_doubtful.return_value = False
     follower = Follower(MagicMock(), MagicMock(changes=changes), "nowhere")
     channel: Any = SimpleNamespace(closed=False, group=0, epoch=1, lifecycle=lifecycle(0, 1))
     await follower.prepare(channel)

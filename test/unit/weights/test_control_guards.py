@@ -10,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
 from kevlar_testing.fakes.tokenizer_manager import Client, manager_with_adapter, run, until
@@ -17,7 +18,7 @@ from kevlar_testing.ports import ephemeral_port, to_itself
 from sglang_kevlar.server.fan_out import GroupLostError
 from sglang_kevlar.weights import control_guards
 from sglang_kevlar.weights.control_guards import refuse_while_released, why_refused
-from sglang_kevlar.weights.update_log import UpdateLog
+from sglang_kevlar.weights.update_log import FOR_TRAINER, OpenUpdateLost, UpdateLog
 
 # isort: split
 from fastapi import HTTPException
@@ -293,6 +294,38 @@ def test_begin_and_end_of_an_update_survive_a_group_crash(manager: Any) -> None:
                 await manager.update_weights_from_tensor(TENSORS)
 
     run(manager, test)
+
+
+@pytest.mark.parametrize("then", ["begin", "end", "disk"])
+def test_after_a_rollback_buckets_are_refused_until_the_trainer_starts_again(manager: Any, then: str) -> None:
+    async def answer(request: Any) -> list[Any]:
+        manager.changes.record(request)
+        return [SimpleNamespace(success=True, message="done")]
+
+    async def test() -> None:
+        for name in ("begin_weight_update", "end_weight_update", "update_weights_from_tensor"):
+            setattr(manager, f"{name}_communicator", answer)
+        await manager.begin_weight_update(BeginWeightUpdateReqInput())
+        await manager.update_weights_from_tensor(msgspec.structs.replace(TENSORS, weight_version="1"))
+        assert manager.config_value("weight_version") == "1"
+        manager.group_lost(0, 1)
+        assert manager.config_value("weight_version") == "default"
+        for _ in range(2):
+            assert await manager.update_weights_from_tensor(TENSORS) == (False, control_guards.ROLLED_BACK)
+        if then == "begin":
+            assert (await manager.begin_weight_update(BeginWeightUpdateReqInput()))[0]
+        elif then == "end":
+            assert await manager.end_weight_update(END) == (False, control_guards.ROLLED_BACK)
+        else:
+            manager.changes.record(UpdateWeightFromDiskReqInput(model_path="m"))
+        assert (await manager.update_weights_from_tensor(TENSORS))[0]
+
+    run(manager, test)
+
+
+def test_a_trainer_that_never_begins_its_updates_is_not_locked_out_by_a_rollback() -> None:
+    begin = BeginWeightUpdateReqInput(rid=FOR_TRAINER)
+    assert refusal(copy.copy(begin), begin, OpenUpdateLost()) is None
 
 
 def test_update_without_begin_call_is_begun_and_ended_implicitly(manager: Any) -> None:

@@ -32,6 +32,7 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
 )
 
 from sglang_kevlar.config.plan import Paths  # noqa: E402
+from sglang_kevlar.core.group_source import Place  # noqa: E402
 from sglang_kevlar.weights import update_log  # noqa: E402
 from sglang_kevlar.weights.update_log import AddedCorpora, UpdateLog, changes_weights  # noqa: E402
 
@@ -63,6 +64,10 @@ def after(*requests: Any) -> UpdateLog:
     for request in requests:
         changes.record(request)
     return changes
+
+
+def channel(group: int, epoch: int = 1) -> Any:
+    return SimpleNamespace(group=group, epoch=epoch, remote=False, place=Place(str(group)))
 
 
 def has_all_updates(changes: UpdateLog, channel: Any) -> None:
@@ -205,18 +210,18 @@ def test_rolling_update_keeps_the_old_and_the_new_state(tmp_path: Path) -> None:
     assert changes.content != old
 
     # Until a group has loaded the update, a restarted frontend treats it as unsent, though a group may have it.
-    changes.sent_to("0")
+    changes.sent_to(second, channel(0))
     after_a_crash = UpdateLog(frozenset(), str(tmp_path / "changes"))
     assert after_a_crash.replay() == [first, adapter] and after_a_crash.content == old
-    assert not changes.is_doubtful("0") and not after_a_crash.is_doubtful("1")
-    assert after_a_crash.is_doubtful("0") and not after_a_crash.is_doubtful("0"), "it starts anew once"
+    assert after_a_crash.is_doubtful(channel(0)) and not changes.is_doubtful(channel(0))
+    assert not after_a_crash.is_doubtful(channel(1)) and not after_a_crash.is_doubtful(channel(0, epoch=2))
 
-    changes.proven()
+    changes.confirm(second)
     assert not group[0].lifecycle.has_all_updates, "it has the old weights"
     has_all_updates(changes, group[0])
     after_a_crash = UpdateLog(frozenset(), str(tmp_path / "changes"))
     assert after_a_crash.replay() == [second, adapter] and after_a_crash.has_all(0, 1)
-    assert not after_a_crash.is_doubtful("0") and not after_a_crash.has_all(1, 1)
+    assert not after_a_crash.is_doubtful(channel(0)) and not after_a_crash.has_all(1, 1)
 
     changes.retract(second)
     changes.end_rolling()
@@ -252,7 +257,7 @@ def test_group_serves_even_when_the_disk_is_full(tmp_path: Path, monkeypatch: py
     changes.begin_rolling(new := disk("/new"))
     with monkeypatch.context() as disk_is_full:
         disk_is_full.setattr(update_log, "write_atomically", full)
-        changes.proven()
+        changes.confirm(new)
         changes.retract(new)
         changes.end_rolling()
     assert changes.replay() == []

@@ -84,6 +84,8 @@ class Follower(RollingState):
             epoch, weights, taken = self._progress.groups.get(channel.group, (None, CHANGING, False))
             return (weights, taken) if epoch == channel.epoch else None
         changes = self._changes
+        if changes.is_doubtful(channel):
+            return None
         if changes.has_all(channel.group, channel.epoch):
             return changes.content, False
         # Without logged changes, a group has the command line's weights and can serve while the first frontend is down.
