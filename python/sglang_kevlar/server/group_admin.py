@@ -30,7 +30,6 @@ class GroupAdmin:
             group["weight_version"], group["running"], group["queued"] = None, router.requests_on(known.id), 0
             group["work"] = router.roles.get(known.id) or known.worker_type or None
             group["grace_left_s"] = known.migrates_in(clock.monotonic())
-            group["moves_in_s"] = group["grace_left_s"]  # the former name
             group["drained_by"] = sorted(known.drains)
             group["weights_id"] = known.lifecycle.identity.fingerprint or None
             group["weights_replaced"] = known.lifecycle.has_replaced_weights
