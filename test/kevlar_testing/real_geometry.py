@@ -1,8 +1,7 @@
 """The real exporter, sender queue and store index, with the KV geometry of real models on simulated H100s.
 
 The bytes would not fit this machine. So the pool has the model's layers with tiny rows, coverage is counted in the
-store's index, and SGLang's copy kernel is a mock that counts its launches. `benchmark/shadow_scale.py` also runs this
-against older versions, which lack the kernel and have a store of 4 GiB.
+store's index, and SGLang's copy kernel is a mock that counts its launches.
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ from sglang_cpu.pacing import Pace
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.kv.replication import host_memory, pool_rows
 from sglang_kevlar.kv.replication.exporter import Exporter
-from sglang_kevlar.kv.replication.host_memory import MAX_SHARE
 from sglang_kevlar.kv.replication.index import StoreIndex
 from sglang_kevlar.kv.replication.link_state import ShadowLink
+from sglang_kevlar.kv.replication.pools import describe_pool
 from sglang_kevlar.kv.replication.protocol import Layout, ShadowCounters
 from sglang_kevlar.kv.replication.rank import Place
-from sglang_kevlar.kv.replication.sender import ShadowSender
+from sglang_kevlar.kv.replication.sender import ShadowSender, _Piece
 
 BLOCK, CHUNK_TOKENS = 16, 8192
 FREE_HOST_BYTES = 1800 << 30
@@ -100,10 +99,8 @@ class Model:
         """With as many groups as fit eight GPUs."""
         kevlar, ranks = KevlarArgs(worker_groups=8 // self.tp_size, **flags), range(self.tp_size)
         plan = SimpleNamespace(kevlar=kevlar, ranks=ranks, host_budget=empty_host(free_bytes))
-        plan.store_memory = MAX_SHARE * free_bytes  # for older versions
         rows = SimpleNamespace(replicated=False, capacity_tokens=self.pool_tokens)
-        place = Place(plan, None, 0, 1, 0, rows, self.layout)
-        return getattr(place, "store_blocks", (4 << 30) // self.layout.block_bytes)
+        return Place(plan, None, 0, 1, 0, rows, self.layout).store_blocks
 
 
 QWEN3_8B = Model("Qwen3-8B", 36, 2048, 1, 16.4e9, 8.2e9)
@@ -215,13 +212,11 @@ class SimulatedReplica:
                 stored = list(zip(map(self._stored_tokens, running), contexts, strict=True))
                 coverage.append(sum(tokens for tokens, _ in stored) / sum(contexts))
                 whole.append(sum(context for tokens, context in stored if tokens >= 0.75 * context) / sum(contexts))
-                reported.append(getattr(self._counters, "covered_tokens", 0) / sum(contexts))
+                reported.append(self._counters.covered_tokens / sum(contexts))
             batch = SimpleNamespace(reqs=running, forward_mode=_DECODE)
             self._timed(self._exporter.before_result, batch)
             for req in running:
                 self._process_token(req)
-            if hasattr(self._exporter, "after_result"):  # an older version, with `--against`
-                self._timed(self._exporter.after_result, batch)
             running = [req for req in running if not req.finished()]
         shares = statistics.mean(coverage), statistics.mean(reported), self._wasted / max(1, self._sent)
         counts = (self._sent - sent_in_warm_up) * self._layout.block_bytes, streams * (steps - warm_up)
@@ -241,22 +236,19 @@ class SimulatedReplica:
         self._credit_bytes = min(0, self._credit_bytes) + self.link_bytes_per_s * pass_s
         while self._sender._queue and self._credit_bytes > 0:
             link, item = self._sender._queue.popleft()
-            fields = item.keywords if callable(item) else item._asdict()  # older versions queue a partial
-            if "request" not in fields:
-                spans = item.spans if hasattr(item, "spans") else [item[:3]]  # older versions send one sequence
-                for sequence, first, last in spans:
+            if isinstance(item, _Piece):
+                for sequence, first, last in item.spans:
                     size = (last - first) * self._layout.block_bytes
                     self._credit_bytes -= size
                     self._sender._staged -= size
                     for block in range(first, last):
                         self._store(link, sequence, block, item.runs)
-                    if hasattr(link, "speed"):  # older versions measure none
-                        link.acknowledged_bytes += size
-                        self._sender._measure_speed(link, self._now - self._credit_bytes / self.link_bytes_per_s)
-            elif fields.get("discard"):
-                link.known.difference_update(self.index.discard(fields["request"]))
+                    link.acknowledged_bytes += size
+                    self._sender._measure_speed(link, self._now - self._credit_bytes / self.link_bytes_per_s)
+            elif item.discard:
+                link.known.difference_update(self.index.discard(item.request))
             else:
-                self.index.end_live(fields["request"])
+                self.index.end_live(item.request)
 
     def _store(self, link: ShadowLink, sequence, block: int, runs: bool) -> None:
         chain = sequence.chain
@@ -282,10 +274,9 @@ class Replica(SimulatedReplica):
         )
         shape = {"head_num": 1, "head_dim": 4, "layer_num": model.layers}
         pool = MHATokenToKVPool(64, 1, torch.bfloat16, device="cpu", enable_memory_saver=False, **shape)
-        rows = pool_rows.PoolRows(_described(pool))
+        rows = pool_rows.PoolRows(describe_pool(pool))
         rows.capacity_tokens, self.launches = model.pool_tokens, Launches()
-        if hasattr(pool_rows, "CopyKernel"):
-            rows.kernel = pool_rows.CopyKernel(self.launches.mock_kernel, rows.buffers)
+        rows.kernel = pool_rows.CopyKernel(self.launches.mock_kernel, rows.buffers)
         super().__init__(
             rows,
             model.layout,
@@ -293,14 +284,6 @@ class Replica(SimulatedReplica):
             pace,
             model.tp_size,
         )
-
-
-def _described(pool):
-    try:
-        from sglang_kevlar.kv.replication.pools import describe_pool
-    except ImportError:  # an older version, whose `PoolRows` takes the pool itself
-        return pool
-    return describe_pool(pool)
 
 
 def launches_per_copy(model: Model) -> int:
