@@ -1,6 +1,8 @@
 """Keeps one request's work in a thread from blocking the requests that share its pool, be the pool ours or SGLang's.
 
 Python cannot stop a thread. So a pool gets another thread for each one that is stuck, and the stuck work runs on.
+SGLang owns most of these pools, and `concurrent.futures` has no public way to grow one. A slow test runs the private
+parts that are used here on each supported Python.
 """
 
 from __future__ import annotations
@@ -116,7 +118,7 @@ class _PoolWatch:
         return has_work
 
     def _grow(self, threads: int) -> None:
-        """A pool has no public way to grow. It would also start no thread for the work that is queued already."""
+        """A higher limit alone would start no thread for the work that is queued already."""
         pool = self._pool
         with pool._shutdown_lock:
             pool._max_workers = max(pool._max_workers, threads)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import uvloop
 
+from kevlar_testing.paths import REPOSITORY, UNIT_PROGRAMS
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.server import preprocessing, thread_pools
 from sglang_kevlar.server.preprocessing import Preprocessing, PreprocessingTimeoutError
@@ -69,6 +73,16 @@ def test_the_pools_of_a_processor_are_found_unless_they_run_their_work_in_sequen
     processor = SimpleNamespace(a=direct, b=SimpleNamespace(pool=nested), c=serial, d=None)
     assert list(thread_pools.pools_of(processor)) == [direct, nested]
     assert not list(thread_pools.pools_of(None))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("micromamba") is None, reason="needs micromamba")
+@pytest.mark.parametrize("version", ["3.11", "3.12", "3.13"])
+def test_the_private_parts_of_executors_work_on_each_supported_python(version: str, tmp_path: Path) -> None:
+    create = ["micromamba", "create", "--quiet", "--yes", "--prefix", tmp_path / "env", "--channel", "conda-forge"]
+    subprocess.run([*create, f"python={version}"], check=True)
+    command = [tmp_path / "env/bin/python", "-B", UNIT_PROGRAMS / "use_thread_pools.py"]
+    subprocess.run(command, env={"PYTHONPATH": str(REPOSITORY / "python")}, check=True)
 
 
 async def test_requests_that_queue_behind_others_neither_seem_stuck_nor_time_out() -> None:
