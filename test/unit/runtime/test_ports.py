@@ -10,11 +10,14 @@ import urllib.error
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from urllib.request import Request
 
 import pytest
 import uvloop
 import zmq
+from starlette.responses import RedirectResponse
 
+from kevlar_testing.fakes.served_app import serving
 from kevlar_testing.ports import ephemeral_port, to_itself
 from sglang_kevlar.cluster import query, sockets
 from sglang_kevlar.cluster.protocol import AskMessage
@@ -176,10 +179,24 @@ def test_a_group_that_waits_for_its_frontend_does_not_connect_to_itself(monkeypa
         query.ask(context, f"127.0.0.1:{port};127.0.0.1:{port}", None, AskMessage(session=query.session()))
 
 
-def test_a_loopback_address_is_reached_without_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
+def test_this_host_is_reached_without_the_proxy(monkeypatch: pytest.MonkeyPatch, host: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as proxy, socket.create_server(("127.0.0.1", 0)) as server:
         monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{proxy.getsockname()[1]}")
         monkeypatch.setenv("no_proxy", "")
         with pytest.raises(OSError, match="timed out"):
-            port_probe.open_url(f"http://127.0.0.1:{server.getsockname()[1]}", timeout=0.05)
+            port_probe.open_url(f"http://{host}:{server.getsockname()[1]}", timeout=0.05)
         assert select.select([proxy, server], [], [], 5)[0] == [server]
+
+
+@pytest.mark.io
+@pytest.mark.parametrize("method", ["GET", "POST"])
+async def test_a_redirect_does_not_carry_a_key_elsewhere(method: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        elsewhere = f"http://127.0.0.1:{other.getsockname()[1]}/"
+        async with serving(RedirectResponse(elsewhere, 302)) as port:
+            request = Request(f"http://127.0.0.1:{port}/", headers={"Authorization": "Bearer key"}, method=method)
+            with pytest.raises(urllib.error.HTTPError, match=f"redirects to {elsewhere}") as raised:
+                await asyncio.to_thread(port_probe.open_url, request, 20)
+            raised.value.close()
+        assert not select.select([other], [], [], 0)[0]

@@ -11,9 +11,10 @@ import http.client
 import socket
 import ssl
 import struct
+import urllib.error
 import urllib.parse
 import urllib.request
-from typing import Any
+from typing import Any, NoReturn
 
 from sglang_kevlar.config.addresses import is_loopback
 
@@ -71,6 +72,15 @@ class _SecureHandler(urllib.request.HTTPSHandler):
         return self.do_open(_SecureConnection, req, context=self._for_connections)
 
 
+class _NoRedirects(urllib.request.HTTPRedirectHandler):
+    """urllib would send the request's key to any host, and turn a POST into a GET."""
+
+    def redirect_request(
+        self, req: urllib.request.Request, fp: Any, code: int, msg: str, headers: Any, newurl: str
+    ) -> NoReturn:
+        raise urllib.error.HTTPError(req.full_url, code, f"redirects to {newurl}; use that address", headers, fp)
+
+
 def open_url(
     request: str | urllib.request.Request,
     timeout: float,
@@ -78,12 +88,15 @@ def open_url(
     *,
     by_proxy: bool = True,
 ) -> Any:
-    """Like `urllib.request.urlopen`. ``by_proxy``: whether a proxy from the environment may be used.
+    """Every blocking HTTP call: `urllib.request.urlopen`, except that a redirect is an error.
 
-    A loopback address is always reached directly, because a proxy would connect to its own host.
+    ``by_proxy``: whether a proxy from the environment may be used. This host is always reached directly, because a
+    proxy would connect to its own.
     """
-    handlers: list[Any] = [_Handler, _SecureHandler(context)]
+    handlers: list[Any] = [_Handler, _SecureHandler(context), _NoRedirects]
     url = request if isinstance(request, str) else request.full_url
-    if not by_proxy or is_loopback(urllib.parse.urlsplit(url).hostname or ""):
+    host = urllib.parse.urlsplit(url).hostname or ""
+    is_this_host = is_loopback(host) or host in ("0.0.0.0", "::")
+    if not by_proxy or is_this_host:
         handlers.append(urllib.request.ProxyHandler({}))
     return urllib.request.build_opener(*handlers).open(request, timeout=timeout)
