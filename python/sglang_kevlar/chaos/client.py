@@ -8,10 +8,11 @@ from typing import Any
 
 import aiohttp
 
+from sglang_kevlar.server.event_splitter import EVENT_END, EventSplitter, EventTooLongError
+
 #: Keep-alive timeout of idle connections. SGLang closes them after 5 s, and loses a request sent at that moment.
 KEEPALIVE_TIMEOUT_S = 2
 CONNECT_TIMEOUT_S = 10
-MAX_EVENT_BYTES = 64 << 20
 #: the last event of a complete stream
 DONE = b"data: [DONE]"
 
@@ -36,7 +37,7 @@ def request_body(
 
 
 async def event_batches(
-    response: aiohttp.ClientResponse, read_timeout: float | None = None, end: bytes = b"\n\n", verbatim: bool = False
+    response: aiohttp.ClientResponse, read_timeout: float | None = None, end: bytes = EVENT_END, verbatim: bool = False
 ) -> AsyncIterator[list[bytes]]:
     """The complete events that arrive together, each without its ``end``. Raises aiohttp.ClientError.
 
@@ -45,15 +46,17 @@ async def event_batches(
 
     ``verbatim``: keep the keep-alives, each ``end``, and whatever follows the last one.
     """
-    partial, last_data_at = b"", time.monotonic()
+    splitter = EventSplitter(end)
+    last_data_at = time.monotonic()
     async for chunk in response.content.iter_any():
         if not chunk.isspace():
             last_data_at = time.monotonic()
         elif read_timeout is not None and time.monotonic() - last_data_at > read_timeout:
             raise TimeoutError(f"only keep-alives for {read_timeout:g} s")
-        *events, partial = (partial + chunk).split(end)
-        yield [event + end for event in events] if verbatim else [event for event in events if event]
-        if len(partial) > MAX_EVENT_BYTES:
-            raise aiohttp.ClientPayloadError(f"an event is longer than {MAX_EVENT_BYTES >> 20} MiB")
-    if partial and verbatim:
-        yield [partial]
+        try:
+            events = splitter.feed(chunk)
+        except EventTooLongError as error:
+            raise aiohttp.ClientPayloadError(str(error)) from None
+        yield events if verbatim else [event.removesuffix(end) for event in events if event != end]
+    if verbatim and (rest := splitter.rest()):
+        yield [rest]

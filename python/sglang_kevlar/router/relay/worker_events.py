@@ -10,6 +10,7 @@ from sglang_kevlar.core.faults import Fault
 from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.http import message_of, parsed
 from sglang_kevlar.router.workers.partial_events import PartialEvents
+from sglang_kevlar.server.event_splitter import whole_events
 
 #: how a stream that SGLang refuses with status 200 begins
 ERROR_EVENT = b'data: {"error"'
@@ -54,12 +55,8 @@ class WholeEvents:
             chunk = chunk[keep_alives.end() :]
         if not self._partial and chunk.endswith(self._event_end):  # SGLang writes one event per chunk
             return self._take(chunk)
-        searched = max(0, len(self._partial) - len(self._event_end))
-        self._partial += chunk.replace(b"\r", b"")  # a proxy may end lines with CRLF; JSON has no raw CR
-        if (end := self._partial.rfind(self._event_end, searched)) >= 0:
-            end += len(self._event_end)
-            events = bytes(self._partial[:end])
-            del self._partial[:end]
+        chunk = chunk.replace(b"\r", b"")  # a proxy may end lines with CRLF; JSON has no raw CR
+        if events := whole_events(self._partial, chunk, self._event_end):
             return self._take(events)
         self._partials.check(self._partial)
         return None

@@ -12,11 +12,12 @@ from typing import Any
 
 import msgspec
 
+from sglang_kevlar.server.event_splitter import EVENT_END, whole_events
+
 _DATA = b"data: "
 _HEAD = b'data: {"text":"'
 _TEXT_END = b'","output_ids":['
 _IDS_END = b'],"meta_info":'
-_END = b"\n\n"
 _DONE = b"data: [DONE]"
 #: How many bytes before the new text are compared with the previous event.
 _COMPARED_BYTES = 64
@@ -136,8 +137,6 @@ class EventReader:
     def __init__(self, buffer: bytearray | None = None) -> None:
         """``buffer``: an empty one for the incomplete event, whose size the caller bounds."""
         self._buffer = bytearray() if buffer is None else buffer
-        #: The buffer has no event terminator before this offset.
-        self._searched = 0
         #: Tokens received so far.
         self._tokens = 0
         #: Whether events are cumulative; None until that is known.
@@ -156,7 +155,7 @@ class EventReader:
 
         The caller must call `passed` if it uses the event, and `feed` with the same data otherwise.
         """
-        if self._cumulative is not False or self._buffer or not data.endswith(_END):
+        if self._cumulative is not False or self._buffer or not data.endswith(EVENT_END):
             return None
         try:
             event = _text_event.decode(data[len(_DATA) :])
@@ -172,16 +171,10 @@ class EventReader:
 
     def feed(self, data: bytes) -> Sequence[Event | Failed]:
         """The events that ``data`` completes. Raises BadEventError."""
-        buffer = self._buffer
-        buffer += data.replace(b"\r", b"")  # a proxy may end lines with CRLF; JSON has no raw CR
+        data = data.replace(b"\r", b"")  # a proxy may end lines with CRLF; JSON has no raw CR
         events: list[Event | Failed] = []
-        begin = 0
-        while (end := buffer.find(_END, max(begin, self._searched))) >= 0:
-            self._searched = end + 2
-            events += self._read(bytes(buffer[begin:end]))
-            begin = end + 2
-        del buffer[:begin]
-        self._searched = max(0, len(buffer) - 1)
+        for event in whole_events(self._buffer, data).split(EVENT_END)[:-1]:
+            events += self._read(event)
         return events
 
     def _read(self, event: bytes) -> Sequence[Event | Failed]:

@@ -22,6 +22,7 @@ from sglang_kevlar.router.workers.discovery.pod_types import Change, Failure, Po
 from sglang_kevlar.router.workers.discovery.pod_workers import LivePod, PodWorkers
 from sglang_kevlar.router.workers.discovery.registry import WorkerRegistry
 from sglang_kevlar.router.workers.table import WorkerAddress
+from sglang_kevlar.server.event_splitter import whole_events
 
 logger = logging.getLogger(__name__)
 
@@ -182,12 +183,8 @@ async def _limited(response: aiohttp.ClientResponse, max_bytes: int) -> AsyncIte
 async def _lines(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
     buffer = bytearray()
     async for chunk in response.content.iter_any():
-        buffer += chunk
-        if b"\n" in chunk:
-            *lines, rest = buffer.split(b"\n")
-            buffer = bytearray(rest)
-            for line in lines:
-                if line.strip():
-                    yield bytes(line)
+        for line in whole_events(buffer, chunk, b"\n").split(b"\n"):
+            if line.strip():
+                yield line
         if len(buffer) > _MAX_EVENT_BYTES:
             raise _ApiError(f"a watch event exceeds {_MAX_EVENT_BYTES >> 20} MiB")
