@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import random
-from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -25,7 +24,7 @@ from sglang_kevlar.streams.resumable.retention import (
     RetainedStream,
     Retention,
 )
-from sglang_kevlar.streams.resumable.sse import BadEventIdError, Splitter, event_id, parse_id, parse_position, with_id
+from sglang_kevlar.streams.resumable.sse import BadEventIdError, event_id, parse_id, parse_position, with_id
 
 pytestmark = pytest.mark.gate
 
@@ -63,22 +62,6 @@ def test_discarded_events_cannot_be_read() -> None:
     with pytest.raises(DiscardedError):
         log.read(1, 9)
     assert log.behind(Position(1, 0)) == 3 and log.end == 3 and log.size == 1 + EVENT_OVERHEAD_BYTES
-
-
-EVENTS = st.binary(max_size=9).filter(lambda event: b"\n\n" not in event and not event.endswith(b"\n"))
-
-
-@settings(deadline=None)
-@given(st.lists(EVENTS, max_size=6), st.data())
-def test_events_are_whole_for_any_chunking(events: list[bytes], data: Any) -> None:
-    stream = b"".join(event + b"\n\n" for event in events)
-    splitter, got, start = Splitter(), [], 0
-    while start < len(stream):
-        end = data.draw(st.integers(start + 1, len(stream)))
-        got += splitter.feed(stream[start:end])
-        start = end
-    assert b"".join(got) == stream and splitter.rest() == b""
-    assert all(event.endswith(b"\n\n") for event in got)
 
 
 def test_event_ids_are_written_and_parsed() -> None:

@@ -11,6 +11,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.server.event_splitter import EventSplitter
 from sglang_kevlar.server.midstream_errors import StartedResponse
 from sglang_kevlar.server.outcome import OFFSET_KEY, SCOPE_KEY, RequestOutcome
 from sglang_kevlar.server.request_ids import RID_HEADER
@@ -19,7 +20,7 @@ from sglang_kevlar.streams.resumable.event_log import DiscardedError, Position
 from sglang_kevlar.streams.resumable.lineage import Lineage
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
 from sglang_kevlar.streams.resumable.retention import RetainedStream, Retention
-from sglang_kevlar.streams.resumable.sse import BadEventIdError, Splitter, event_id, parse_id, with_id
+from sglang_kevlar.streams.resumable.sse import BadEventIdError, event_id, parse_id, with_id
 
 if TYPE_CHECKING:
     from sglang_kevlar.streams.peers.records import PeerRecords, RunRecord
@@ -77,7 +78,7 @@ class Run:
         self.numbered = False
         #: why the response is incomplete, or None
         self.failure: Exception | None = None
-        self._splitter = Splitter()
+        self._splitter = EventSplitter()
         self._abandoned = asyncio.Event()
         self._waiting: set[asyncio.Future[None]] = set()
         self._readers: set[Reader] = set()

@@ -1,4 +1,4 @@
-"""Splits a resumable stream into server-sent events (SSE), and gives each event an id.
+"""Gives each server-sent event (SSE) of a resumable stream an id.
 
 An id is ``STREAM_ID:TOKENS.NUMBER``. TOKENS is how many tokens the endpoint had received when it sent the event.
 NUMBER counts the events sent since the last of those tokens. An endpoint produces the same events from the same
@@ -14,33 +14,12 @@ from typing import Any
 
 from sglang_kevlar.streams.resumable.event_log import Position
 
-#: Size limit of an event. A longer one ends the response with an error.
-MAX_EVENT_BYTES = 64 << 20
-
 _TAG = re.compile(r"[0-9a-z]{1,16}")
 _POSITION = re.compile(r"([0-9]{1,15})(?:\.([0-9]{1,15}))?")
 
 
 class BadEventIdError(Exception):
     """A client sent a malformed event id or position. The message is returned to the client."""
-
-
-class Splitter:
-    """Splits the bytes that an endpoint sends into whole events."""
-
-    def __init__(self) -> None:
-        self._rest = b""
-
-    def feed(self, chunk: bytes) -> list[bytes]:
-        *events, self._rest = (self._rest + chunk).split(b"\n\n")
-        if len(self._rest) > MAX_EVENT_BYTES:
-            raise RuntimeError(f"an event is longer than {MAX_EVENT_BYTES >> 20} MiB")
-        return [event + b"\n\n" for event in events]
-
-    def rest(self) -> bytes:
-        """The bytes after the last whole event."""
-        rest, self._rest = self._rest, b""
-        return rest
 
 
 def event_id(stream_id: str, position: Position, tag: str | None = None) -> str:

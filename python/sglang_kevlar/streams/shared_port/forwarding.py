@@ -17,6 +17,7 @@ from http import HTTPStatus
 from typing import Any, Literal, TypeAlias
 
 from sglang.srt.utils.auth import AuthLevel
+from starlette.datastructures import QueryParams
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -305,8 +306,8 @@ class Forwarding:
 
 def _after(scope: Scope, response: Mapping[str, Any]) -> int:
     """The last second that the dashboard already has, or -1 if the dashboard got its data from another process."""
-    query = dict(piece.partition("=")[::2] for piece in scope["query_string"].decode("latin-1").split("&"))
+    query = QueryParams(scope["query_string"])
     after = query.get("after", "")
-    if query.get("instance") != response["instance"] or not after.isdigit():
+    if query.get("instance") != response["instance"] or not after.isdecimal():
         return -1
     return min(int(after), sys.maxsize)  # msgpack's integers have 64 bits
