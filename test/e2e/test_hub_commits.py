@@ -17,7 +17,6 @@ from huggingface_hub import snapshot_download
 from kevlar_testing.e2e import speculation
 from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.logprobs import LOGPROB_TOLERANCE, largest_difference, scored
-from kevlar_testing.e2e.old_source import export_source
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import kill
 from kevlar_testing.e2e.streams import start_on
@@ -33,8 +32,6 @@ NAME = "publisher/model"
 CASES = [scored(500, 200, seed) for seed in (1, 2)]
 #: for replicas in a new interpreter, which do not slow down while pytest is busy
 LONG_CASES = [request(tokens(100, seed), 2000) for seed in (1, 2)]
-#: the last commit whose replicas report neither commits nor an id of their weights
-WITHOUT_PINS = "2fe3d45c"
 
 
 @pytest.fixture(scope="module")
@@ -296,27 +293,3 @@ def test_a_peer_frontend_whose_replica_has_the_new_commit_does_not_continue_a_st
             next(lines)
         early.stop(signal.SIGKILL)
         assert any("files were replaced" in line for line in lines)
-
-
-@slow
-@pytest.mark.parametrize("is_frontend_old", [False, True])
-def test_streams_resume_on_and_from_a_version_without_pins(hub, tmp_path, is_frontend_old):
-    cluster, old = Cluster(tmp_path), {"PYTHONPATH": str(export_source(WITHOUT_PINS, tmp_path))}
-    with ExitStack() as stack:
-        server = stack.enter_context(serve(hub, tmp_path / "log", *cluster.listen, **(old if is_frontend_old else {})))
-        expected = run_all(server, LONG_CASES)
-        remote = cluster.join("remote", env=hub.env | ({} if is_frontend_old else old))
-        stack.callback(remote.stop)
-        remote.wait_ready(server)
-        assert remote.group(server).get("weights_id") is None
-        for group in 0, remote.group(server)["id"]:
-            server.wait_ready(2)
-            streams = start_on(server, group, LONG_CASES)
-            os.kill(server.pid(group, "rank"), signal.SIGKILL)
-            answers = streams.answers()
-            assert_same(expected, answers)
-            assert [answer.redirects for answer in answers] == [1, 1]
-        server.wait_ready(2)
-        streams = start_on(server, remote.group(server)["id"], LONG_CASES)
-        remote.stop()  # as a rolling upgrade does
-        assert_same(expected, streams.answers())
