@@ -7,8 +7,6 @@ frontend starts while the group loads the model.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from functools import cache
 
 import msgspec
 import zmq
@@ -33,23 +31,15 @@ class FirstReplica(Sessions):
     """Sessions that only serve to learn one group's configuration."""
 
     def __init__(
-        self,
-        launch_id: str,
-        kevlar: KevlarArgs,
-        given: Configuration,
-        setup: Setup,
-        resolve_here: Callable[[], Configuration],
-        adopts_commits: bool = False,
+        self, launch_id: str, kevlar: KevlarArgs, given: Configuration, setup: Setup, adopts_commits: bool = False
     ) -> None:
         """``given``: the frontend's configuration, as far as its flags and the model tell it.
 
-        ``resolve_here``: resolves the flags on this host, for a group of an older version, which reports no decisions.
         ``adopts_commits``: accept a group that has another commit of the model, whose configuration may differ.
         """
         super().__init__(launch_id, given, kevlar.lease, setup)
         self._kevlar = kevlar
         self._adopts_commits = adopts_commits
-        self._resolve_here = cache(resolve_here)
         self._found: Configuration | None = None
 
     def wait(self) -> Configuration:
@@ -83,21 +73,13 @@ class FirstReplica(Sessions):
             tokenizer = {name: digest for name, digest in own.other.items() if name == "tokenizer"}
             there = msgspec.structs.replace(there, model_digest=own.model_digest, other=there.other | tokenizer)
             join = msgspec.structs.replace(join, configuration=there)
-        if join.configuration.flags is not None:
-            return super()._differences(join)
-        try:
-            here = self._resolve_here()
-        except LaunchRefusedError as refusal:
-            return [f"the group's version {join.configuration.version} needs a frontend with its hardware: {refusal}"]
-        return here.differences(msgspec.structs.replace(join.configuration, version=here.version))
+        return super()._differences(join)
 
     def _on_event(self, event: Event) -> None:
         if self._found is not None or not isinstance(event, Joined) or (end := self.session(event.session)) is None:
             return
         logger.info("Worker group %s has joined. The frontend takes over its resolved flags.", event.identity.name)
         own, there = self.configuration, end.configuration
-        if own.flags is None or there.flags is None:
-            self._found = self._resolve_here()
-        else:
-            flags = msgspec.structs.replace(there.flags, given=own.flags.given)
-            self._found = msgspec.structs.replace(there, version=own.version, flags=flags)
+        assert own.flags is not None and there.flags is not None, "only nodes have none"
+        flags = msgspec.structs.replace(there.flags, given=own.flags.given)
+        self._found = msgspec.structs.replace(there, version=own.version, flags=flags)

@@ -15,9 +15,6 @@ import zmq
 
 from sglang_kevlar.cluster import hosts, join_config, lookup, query
 from sglang_kevlar.cluster.protocol import (
-    COMMITS,
-    GROUPS,
-    UPSTREAM,
     AskMessage,
     BadFrameError,
     OverMessage,
@@ -87,14 +84,9 @@ def ask(frontends: Sequence[str], key: keys.ClusterKey | None, waits: bool = Tru
 
 def _choose(setups: list[Setup]) -> Setup:
     """The flags of the frontend with the fewest groups, and the commits that most groups serve."""
-    by_groups = sorted(setups, key=lambda setup: int(str(setup.kevlar.get(GROUPS, 0))))
-    commits = {reference: commit for setup in by_groups for reference, commit in _commits(setup).items()}
-    chosen = by_groups[0]
-    return msgspec.structs.replace(chosen, kevlar={**chosen.kevlar, COMMITS: commits}) if commits else chosen
-
-
-def _commits(setup: Setup) -> dict[str, str]:
-    return msgspec.convert(setup.kevlar.get(COMMITS, {}), dict[str, str])
+    by_groups = sorted(setups, key=lambda setup: setup.joined_groups)
+    commits = {reference: commit for setup in by_groups for reference, commit in setup.commits.items()}
+    return msgspec.structs.replace(by_groups[0], commits=commits)
 
 
 def has_drawn_seed(argv: Sequence[str]) -> bool:
@@ -108,8 +100,8 @@ def _setup(frame: bytes) -> Setup:
     except BadFrameError as problem:
         raise JoinRefusedError(f"the frontend speaks another protocol: {problem}") from problem
     if isinstance(message, SetupMessage):
-        there, here = message.setup.kevlar.get(UPSTREAM), version("sglang")
-        if there not in (None, here):
+        there, here = message.setup.upstream, version("sglang")
+        if there != here:
             raise JoinRefusedError(f"it runs SGLang {there}, and this group {here}")
         return message.setup
     if isinstance(message, RefusedMessage) and message.retry_s is None:
@@ -157,7 +149,7 @@ def configure(argv: Sequence[str], waits: bool = True) -> GroupLaunch | None:
         problem = f"the frontend sends settings that this version does not know: {error}"
     else:
         upstream_argv = [*setup.argv, *upstream_argv, *([] if flags.node is None else flags.node.flags())]
-        return GroupLaunch(flags, kevlar, upstream_argv, _commits(setup))
+        return GroupLaunch(flags, kevlar, upstream_argv, setup.commits)
     print(f"sglang-kevlar: error: {problem}", file=sys.stderr, flush=True)
     return None
 

@@ -50,7 +50,6 @@ class ClusterPreparation(PreparationPlugin):
             launch.kevlar,
             msgspec.structs.replace(given, flags=Flags(given=given.flags.given, commits=given.flags.commits)),
             Setup.of(_flags_of_groups(launch.argv, launch.server_args, launch.view), launch.kevlar),
-            lambda: _configuration(launch.resolve_here()),
             adopts_commits=launch.server_args.revision is None and not self._adopted.exists(),
         )
         self._taken_over = first.wait()

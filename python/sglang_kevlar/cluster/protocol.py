@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from sglang_kevlar.config.configuration import MAX_RANKS, MAX_TEXT, Configuration, Short, Text
+from sglang_kevlar.config.configuration import MAX_RANKS, MAX_TEXT, Configuration, Short, Text, Values
 from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.group_messages import GroupPhase, LossKind
-from sglang_kevlar.core.hang_report import HangReport
+from sglang_kevlar.core.hang_report import HangReport, Snapshot
 from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 
@@ -60,6 +60,16 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     url: Text = ""
 
 
+class HangState(msgspec.Struct, frozen=True, kw_only=True):
+    """What another node of a multi-node group tells the first one for a hang report."""
+
+    #: Whether it has found that its ranks hang. It keeps them until the first node has taken the report.
+    has_verdict: bool = False
+    #: The `cluster.multinode.protocol.SnapshotsMessage` that ``snapshots`` answers; 0 if none.
+    number: Number = 0
+    snapshots: Annotated[list[Snapshot], Meta(max_length=MAX_RANKS)] = []
+
+
 class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The gateway's view of its group. Each state is a full snapshot, so a frontend needs no earlier one."""
 
@@ -95,6 +105,8 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     shadow_ranks: Annotated[list[Number], Meta(max_length=MAX_RANKS)] = []
     #: Whether a rank of this node is in a long step, for which ranks of other nodes may wait.
     busy: bool = False
+    #: Only from a node that is ready.
+    hang_state: HangState | None = None
 
 
 class _Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="type"):
@@ -107,19 +119,19 @@ class _Opening(_Message, frozen=True, kw_only=True):
     version: int = CLUSTER_VERSION
 
 
-#: Keys of `Setup.kevlar` that are not flags: the number of groups that have joined, and the frontend's SGLang version.
-GROUPS, UPSTREAM = "joined_groups", "sglang"
-#: Another such key, for the frontend's `upstream.hub.commits`.
-COMMITS = "commits"
-
-
 class Setup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The flags with which a joining group must be started."""
 
     #: SGLang's flags.
     argv: Annotated[list[Text], Meta(max_length=1024)]
-    #: SGLang-Kevlar's flags by field of `config.flag_table.KevlarArgs`, plus `GROUPS`, `UPSTREAM` and `COMMITS`.
+    #: SGLang-Kevlar's flags by field of `config.flag_table.KevlarArgs`.
     kevlar: dict[Short, object]
+    #: The frontend's SGLang version.
+    upstream: Short = ""
+    #: The frontend's `upstream.hub.commits`.
+    commits: Values = {}
+    #: How many groups have joined the frontend.
+    joined_groups: Number = 0
 
     @classmethod
     def of(cls, argv: list[str], kevlar: KevlarArgs) -> Setup:

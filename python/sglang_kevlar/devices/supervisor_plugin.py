@@ -72,7 +72,7 @@ class GroupHealthReporter(SupervisorPlugin):
         return self.context.group not in orders.without_remedy
 
     def is_worth_waiting(self) -> bool:
-        """A frontend that has not moved the group after so many failures never will: it may be gone, or be older."""
+        """A frontend that has not moved the group after so many failures never will: it may be gone."""
         orders = Orders()
         with contextlib.suppress(OSError):
             orders = read_json(self.context.paths.device_orders, Orders)

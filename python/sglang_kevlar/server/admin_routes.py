@@ -70,6 +70,8 @@ def install(app: FastAPI, source: AdminApi, takes_requests: Callable[[], bool], 
     dashboard.install(app)
 
     async def drain(group: int, query: Mapping[str, str]) -> None:
+        if unknown := sorted(query.keys() - {"grace"}):
+            raise HTTPException(400, f"{unknown[0][:64]!r} is not known; there is only grace")
         await source.drain_group(group, grace_of(query))
 
     async def undrain(group: int, query: Mapping[str, str]) -> None:

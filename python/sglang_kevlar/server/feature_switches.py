@@ -115,7 +115,7 @@ class _Hooks(RequestHooks):
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
         try:
             switches = msgspec.convert(ready.init_info.get(SWITCHES), dict[str, Switch])
-        except msgspec.ValidationError:  # an external worker, or a group of another version
+        except msgspec.ValidationError:  # an external worker
             return
         self._epochs[ready.group] = ready.lifecycle, clock.monotonic()
         if ready.lifecycle.batch_rules is not None:

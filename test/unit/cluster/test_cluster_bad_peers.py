@@ -44,8 +44,8 @@ from sglang_kevlar.cluster.protocol import (
     decode,
     encode,
     from_group,
+    refusal_of_other_version,
     to_group,
-    version_of,
 )
 from sglang_kevlar.cluster.sessions.link import Ended, Joined, NotJoined
 from sglang_kevlar.config import keys
@@ -214,15 +214,26 @@ def test_oversized_frame_closes_its_connection(
         assert heard.of(Ended)[0].kind == "closed"
 
 
-@pytest.mark.parametrize("version", [0, CLUSTER_VERSION + 1])
-def test_version_mismatch_is_reported_whatever_the_other_fields(
-    world: World, context: zmq.Context, version: int
+@pytest.mark.parametrize(
+    "opening",
+    [
+        {"type": "join", "version": CLUSTER_VERSION + 1, "what": ["else"]},
+        {"type": "ask", "version": 1},
+        {"type": "ask_weights", "rank": 0},
+        {"type": "devices", "payload": b"{}"},
+    ],
+    ids=lambda opening: opening["type"],
+)
+def test_another_version_is_refused_in_one_line_whatever_the_other_fields(
+    world: World, context: zmq.Context, opening: dict[str, object], caplog
 ) -> None:
     peer = raw(context, world)
-    peer.send(msgspec.msgpack.encode({"type": "join", "session": "s-1", "version": version, "what": ["else"]}))
+    peer.send(msgspec.msgpack.encode({"session": "s-1", **opening}))
     refused = answer(peer, world)
     assert isinstance(refused, RefusedMessage) and refused.session == "s-1" and refused.retry_s is None
-    assert f"version {CLUSTER_VERSION} of the cluster's protocol, the group {version}" in refused.reason
+    assert f"version {CLUSTER_VERSION} on the listening host and version {opening.get('version', 1)} " in refused.reason
+    (line,) = caplog.messages
+    assert refused.reason in line
     world.is_served()
 
 
@@ -447,7 +458,7 @@ def test_any_frame_decodes_or_raises_bad_frame_error(data: bytes) -> None:
     for decoder in (from_group, to_group):
         with contextlib.suppress(BadFrameError):
             decode(decoder, data)
-    version_of(data)
+    refusal_of_other_version(data)
 
 
 @given(st.sampled_from(GOOD), st.data())

@@ -106,13 +106,3 @@ def test_replicas_on_two_gpu_types_serve_a_model_that_the_frontends_host_could_n
             assert "device: 'cuda' here, 'cpu' there" in frontend.refusal_of(replica["cpu"])
         assert read_json(Paths(str(frontend.run_dir)).plan, LaunchPlan).on_device
     assert all(f"'{name}': {value!r}" in frontend.log.read_text() for name, value in HOPPER.items()), "its server_args"
-
-
-def test_a_replica_of_an_older_version_can_be_the_first(tmp_path_factory) -> None:
-    frontend = Frontend(tmp_path_factory.mktemp("old"))
-    replica = replicas(MODEL, same=([], {}), other=(["--reasoning-parser", "qwen3"], {}))
-    same, other = (msgspec.structs.replace(each, version="0.1.9", flags=None) for each in replica.values())
-    with frontend.running(MODEL, "--random-seed=123"):
-        assert "reasoning_parser: not set here" in frontend.refusal_of(other)
-        with mock_replica(frontend.address, same, "old"):
-            frontend.wait_until_served_by("old")

@@ -283,6 +283,7 @@ def test_a_drain_takes_a_grace_period_and_can_be_undone() -> None:
     assert source.grace == 60.0
     assert call(app, ("POST", "/kevlar/groups/0/drain?grace=2.5"))[0].status_code == 202
     assert source.grace == 2.5
+    assert call(app, ("POST", "/kevlar/groups/0/drain?deadline=600"))[0].status_code == 400, "not 60 s, silently"
     for bad in ("-1", "x", "nan", "inf", "1e9", ""):
         response = call(app, ("POST", f"/kevlar/groups/0/drain?grace={bad}"))[0]
         assert response.status_code == 400 and "grace: must be" in response.json()["error"]["message"]

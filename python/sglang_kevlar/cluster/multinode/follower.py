@@ -9,22 +9,14 @@ from __future__ import annotations
 import secrets
 from typing import Any
 
-import msgspec
 import zmq
 from msgspec.structs import replace
 
 from sglang_kevlar.cluster.dialler import Dialler
 from sglang_kevlar.cluster.multinode import coordination
 from sglang_kevlar.cluster.multinode.node_supervisor import NodeSupervisor
-from sglang_kevlar.cluster.multinode.protocol import (
-    HANG_STATE,
-    HangState,
-    HeldUpElsewhereMessage,
-    MeetingMessage,
-    SnapshotsMessage,
-    decode,
-)
-from sglang_kevlar.cluster.protocol import GroupState, Identity, KillMessage, RequestsMessage, WelcomeMessage
+from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, MeetingMessage, SnapshotsMessage, decode
+from sglang_kevlar.cluster.protocol import GroupState, HangState, Identity, KillMessage, RequestsMessage, WelcomeMessage
 from sglang_kevlar.cluster.sessions.group_session import GroupSession
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, NotJoined
 from sglang_kevlar.config import keys
@@ -195,7 +187,7 @@ class Follower(NodeSupervisor):
         assert self._unsent is not None and self._plan.join is not None
         named = [replace(each, host=self._plan.join.host) for each in taking.snapshots()]
         hang = HangState(has_verdict=self._hang is not None, number=order.number, snapshots=named)
-        self._unsent = replace(self._unsent, init_info={HANG_STATE: msgspec.to_builtins(hang)})
+        self._unsent = replace(self._unsent, hang_state=hang)
 
     def _local_status(self) -> tuple[bool, list[Suspicion]]:
         """Whether a rank here is in a long step, and the suspicions about this node."""
@@ -235,13 +227,9 @@ class Follower(NodeSupervisor):
     def _send_report(self, report: GroupReportMessage) -> None:
         ranks = self._shadows.by_rank(self._group, report.epoch) if report.phase == "ready" else {}
         busy, suspicions = self._local_status()
-        info: dict[str, object] | None = None
-        if self._hang is not None:
-            info = {HANG_STATE: msgspec.to_builtins(HangState(has_verdict=True))}
         self._unsent = GroupState(
             epoch=report.epoch,
             phase=report.phase,
-            init_info=info,
             cause=report.cause,
             kind=report.kind,
             failure=self._facts if report.phase == "down" else None,
@@ -251,6 +239,7 @@ class Follower(NodeSupervisor):
             shadow_endpoints=report.shadow_endpoints,
             suspicions=suspicions,
             busy=busy,
+            hang_state=None if self._hang is None else HangState(has_verdict=True),
         )
         if report.kind is not None:
             # Sent at once, so that the first node knows the cause before its own ranks fail.

@@ -18,14 +18,7 @@ import msgspec
 from sglang_kevlar.cluster.listener import Listener
 from sglang_kevlar.cluster.multinode import coordination
 from sglang_kevlar.cluster.multinode.node_supervisor import NodeSupervisor
-from sglang_kevlar.cluster.multinode.protocol import (
-    HANG_STATE,
-    HangState,
-    HeldUpElsewhereMessage,
-    MeetingMessage,
-    SnapshotsMessage,
-    encode,
-)
+from sglang_kevlar.cluster.multinode.protocol import HeldUpElsewhereMessage, MeetingMessage, SnapshotsMessage, encode
 from sglang_kevlar.cluster.protocol import GroupState, StateMessage
 from sglang_kevlar.cluster.sessions.frontend_session import Sessions
 from sglang_kevlar.cluster.sessions.link import TICK_INTERVAL_S, Ended, Event, Joined
@@ -172,10 +165,10 @@ class Head(NodeSupervisor):
         return snapshots
 
     def _read_hang_state(self, rank: int, event: StateMessage) -> None:
-        told = (event.state.init_info or {}).get(HANG_STATE)
-        if told is None or self.phase != "ready":
+        hang = event.state.hang_state
+        if hang is None or self.phase != "ready":
             return
-        hang, snapshots = msgspec.convert(told, HangState), self._hang_reports.round
+        snapshots = self._hang_reports.round
         if snapshots is not None and hang.number == self._snapshots_number:
             snapshots.of_other_nodes[rank] = hang.snapshots
         if hang.has_verdict:

@@ -9,21 +9,15 @@ from msgspec import Meta
 
 from sglang_kevlar.config.configuration import Short
 from sglang_kevlar.core.evidence import Site
-from sglang_kevlar.core.hang_report import Snapshot
-
-#: The key of a node's `HangState` in its ``init_info``, while it is ready.
-HANG_STATE = "hang_state"
 
 
-class MeetingMessage(
-    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True, tag="start"
-):
+class MeetingMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="start"):
     """Start the ranks of this node. All nodes' ranks rendezvous at this address, which is new for each epoch."""
 
     #: None for a group that is on this host alone
     host: Short | None = None
     port: Annotated[int, Meta(ge=1, le=65535)]
-    #: See `SupervisorPlugin.choose_start`. Left out if empty, because older nodes refuse an order that has it.
+    #: See `SupervisorPlugin.choose_start`.
     notes: Annotated[dict[Short, Annotated[int, Meta(ge=1, le=65535)]], Meta(max_length=16)] = {}
 
 
@@ -34,22 +28,12 @@ class HeldUpElsewhereMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_u
 
 
 class SnapshotsMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag="snapshots"):
-    """Take snapshots of this node's ranks for a hang report, and send them in a `HangState`."""
+    """Take snapshots of this node's ranks for a hang report, and send them in a `cluster.protocol.HangState`."""
 
     #: counts these orders
     number: int
     #: see `runtime.supervisor.hang_reports.SnapshotRound`
     doomed: Site | None
-
-
-class HangState(msgspec.Struct, frozen=True, kw_only=True):
-    """What another node tells the first one for a hang report."""
-
-    #: Whether it has found that its ranks hang. It keeps them until the first node has taken the report.
-    has_verdict: bool = False
-    #: the `SnapshotsMessage` that ``snapshots`` answers; 0 if none
-    number: int = 0
-    snapshots: list[Snapshot] = []
 
 
 NodeOrder = MeetingMessage | HeldUpElsewhereMessage | SnapshotsMessage

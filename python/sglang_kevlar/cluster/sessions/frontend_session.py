@@ -16,9 +16,6 @@ from typing import Literal
 import msgspec
 
 from sglang_kevlar.cluster.protocol import (
-    COMMITS,
-    GROUPS,
-    UPSTREAM,
     AskMessage,
     AskWeightsMessage,
     BeatMessage,
@@ -242,10 +239,9 @@ class Sessions:
         if self.setup is None:
             return _refused(sender, ask.session, "this endpoint does not provide startup flags to groups", None)
         groups = MAX_GROUPS if self.ending else sum(peer.identity.kind == "group" for peer in self)
-        flags = {**self.setup.kevlar, GROUPS: groups, UPSTREAM: self.configuration.upstream}
-        if self.configuration.flags is not None and self.configuration.flags.commits:
-            flags[COMMITS] = self.configuration.flags.commits
-        setup = msgspec.structs.replace(self.setup, kevlar=flags)
+        own = self.configuration
+        commits = {} if own.flags is None else own.flags.commits
+        setup = msgspec.structs.replace(self.setup, upstream=own.upstream, commits=commits, joined_groups=groups)
         return [Send(sender, SetupMessage(session=ask.session, setup=setup)), HangUp(sender)]
 
     def _join(self, sender: bytes, join: JoinMessage, now: float) -> list[Effect]:

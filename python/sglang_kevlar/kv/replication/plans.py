@@ -122,7 +122,7 @@ class ReplicationHooks(RequestHooks):
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
         identities = self._plans.identities
         if not isinstance(identity := ready.init_info.get(KV_IDENTITY), dict):
-            return  # an external worker, or an earlier version
+            return  # an external worker
         is_new = identity not in identities.values()
         identities[channel.group] = identity
         if is_new and (differences := self.differences()):

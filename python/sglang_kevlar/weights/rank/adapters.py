@@ -45,9 +45,8 @@ class RankAdapters:
         #: the ids of the --lora-paths adapters, whose copies every later epoch needs
         self._start_ids: set[str] = set()
         self._missing: dict[str, str] = {}
-        #: the adapters that were loaded at run time, by id: their names, and their digests
+        #: the adapters that were loaded at run time, by id: their names
         self.added: dict[str, str] = {}
-        self._digests: dict[str, str] = {}
         #: During a load: the ``rid`` of its request, the digest of what was loaded, and why no files were found.
         #: SGLang's code runs between the request's handler and the LoRA manager, and passes none of them on.
         self._expected: str | None = None
@@ -113,10 +112,6 @@ class RankAdapters:
             return self._load(self._scheduler.load_lora_adapter, request)
 
     def _load(self, load: Handler, request: Any) -> LoRAUpdateOutput:
-        if request.lora_id in self.added:  # a frontend of an earlier version replays it after a reset
-            reply = self._manager.create_lora_update_result(True)
-            reply.rid = self._digests[request.lora_id]
-            return reply
         self._expected, self._loaded, self._unavailable = request.rid, None, None
         try:
             reply = load(request)
@@ -127,7 +122,7 @@ class RankAdapters:
                 raise
             reply = LoRAUpdateOutput(success=False, error_message=self._unavailable)
         if reply.success:
-            reply.rid = self._digests[request.lora_id] = self._loaded or FROM_TENSORS
+            reply.rid = self._loaded or FROM_TENSORS
             self.added[request.lora_id] = request.lora_name
             self._missing.pop(request.lora_id, None)
         elif request.rid is None:
@@ -145,7 +140,7 @@ class RankAdapters:
         reply = self._scheduler.unload_lora_adapter(request)
         if not reply.success:
             return reply
-        for by_id in (self._missing, self.added, self._digests):
+        for by_id in (self._missing, self.added):
             by_id.pop(request.lora_id, None)
         if self._rank == 0 and request.rid != REPLAYED:
             # This also removes the adapters that were unloaded while the host's groups were down. A serving group knows
