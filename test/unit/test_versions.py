@@ -1,10 +1,6 @@
-"""Frontends and groups of different versions are compatible as long as `CLUSTER_VERSION` is the same.
+"""Hosts with the same `CLUSTER_VERSION` must read each other's messages, so their fields are written down here.
 
-Each message is listed here with the fields that it had when this protocol version was introduced. A message in
-`BY_NAME` is sent with its field names, and unknown fields are rejected: a new field may only be sent when it differs
-from its default (`omit_defaults`), or else needs a new protocol version. A message in `BY_POSITION` is sent as an
-array: a new field must come last and have a default. `ShadowCounters`, `Flags`, `HangReport`, and `FailureFacts`
-with its parts ignore unknown fields.
+A change to these lists after a release needs the next number. Before that release, only bring the lists up to date.
 """
 
 from __future__ import annotations
@@ -29,20 +25,25 @@ Identity kind name host instance url
 Configuration version upstream model model_digest tp pp dtype quantization kv_cache_dtype page_size context_length other
   flags
 Flags given agreed decided commits
-GroupState epoch phase init_info cause kind primary suspicions pids role loads shadow shadow_endpoints shadow_ranks busy
+GroupState epoch phase init_info cause kind failure hang_report recovery worn_s quiet_s primary suspicions pids role
+  loads shadow shadow_endpoints shadow_ranks busy hang_state
+HangState has_verdict number snapshots
+Snapshot name pid host makes_progress phase state has_answered stacks
+Suspicion text symptom
+Recovery method reason explanation
 FailureFacts site is_from_outside batch exception place exit_status diagnosis is_out_of_memory is_poison is_injected
   has_lost_peer needs_new_launch was_reset probation_s
 HangReport epoch summary text
 BatchRecord running ran_well is_too_large
 BatchSize prefill_tokens requests
-Setup argv kevlar
+Setup argv kevlar upstream commits joined_groups
 ask session version
 told session setup
-ask_weights session rank
+ask_weights session version rank
 weights_at session endpoints
-devices session payload
+devices session version payload
 join session version identity configuration state
-welcome session frontend identity lease reads_queue_reports
+welcome session frontend identity lease
 refused session reason retry_s
 state session number state
 requests session number epoch payload more
@@ -70,7 +71,6 @@ FetchWeightsReqOutput ticket success message busy bytes
 ResumeState output_ids cached_tokens input_logprobs_sent correct_drafts
 ShadowTarget name epoch endpoints
 """
-#: By name too, but under `PEER_VERSION`.
 BETWEEN_PEERS = """
 HttpRequest method path query headers body root_path
 opened rid principal stream_id key before request
@@ -106,32 +106,13 @@ def messages_by_position() -> dict[str, list[str]]:
     }
 
 
-def test_wire_messages_are_compatible_with_cluster_version_1() -> None:
-    assert protocol.CLUSTER_VERSION == 1, "write the new messages down here"
+def test_messages_between_frontend_and_group_are_those_of_the_cluster_version() -> None:
+    assert protocol.CLUSTER_VERSION == 2, "write the new messages down here"
     assert messages_by_name() == listed(BY_NAME)
-    now = messages_by_position()
-    assert now.keys() == listed(BY_POSITION).keys()
-    for name, before in listed(BY_POSITION).items():
-        assert now[name][: len(before)] == before, name
+    assert messages_by_position() == listed(BY_POSITION)
 
 
-def test_messages_between_peers_are_those_of_the_peer_version() -> None:
-    assert protocol.PEER_VERSION == "0.2.0", "write the new messages down here"
+def test_messages_between_peers_are_those_of_the_cluster_version() -> None:
     kinds = (peers.HttpRequest, *get_args(peers.PeerMessage))
     fields = {kind.__struct_config__.tag or kind.__name__: list(kind.__struct_fields__) for kind in kinds}
     assert fields == listed(BETWEEN_PEERS)
-
-
-def test_a_welcome_for_an_older_group_has_no_new_field() -> None:
-    welcome = protocol.WelcomeMessage(session="s", frontend="f", lease=3.0)
-    assert msgspec.msgpack.decode(protocol.encode(welcome)).keys() == {"type", "session", "frontend", "lease"}
-
-
-def test_the_record_of_an_older_host_gets_its_crash_and_its_diagnosis_from_the_text() -> None:
-    def facts(kind: str, cause: str, **record: object):
-        info = {"failure_facts": {"site": "rank", **record}}
-        return protocol.GroupState(epoch=1, phase="down", kind=kind, cause=cause, init_info=info).failure_facts()
-
-    assert facts("exit", "rank0 exited").signature and not facts("hang", "rank0 hangs").signature
-    assert facts("exit", "the feature kv-audit has failed: rank0 exited").diagnosis.feature == "kv-audit"
-    assert facts("exit", "a GPU has failed: a client's words", exit_status=1).diagnosis is None

@@ -221,20 +221,6 @@ def test_every_frontend_gets_the_queue_reports(play, monkeypatch) -> None:
     play(script)
 
 
-def test_a_frontend_that_has_not_asked_for_queue_reports_gets_none(play) -> None:
-    """An older frontend never asks, and no frontend asks a group that looks older."""
-
-    async def script(w: World) -> None:
-        assert w.first.channel is not None
-        w.first.channel.send(tokenized("a", [1]))
-        await w.received(1)
-        w.group.say(1, QUEUE_REPORT)
-        w.group.say(1, started := StartedReqOutput(rid="a", recomputed_tokens=0))
-        assert await arrived(w.first) == started
-
-    play(script)
-
-
 def test_any_frontend_can_hand_off_its_own_requests(play) -> None:
     """The id is that of the request in the group that computed the prompt, which may be this one."""
 
@@ -563,7 +549,7 @@ def test_in_a_rollout_of_sglang_each_group_takes_the_flags_of_a_frontend_with_it
         for release in (SAME.upstream, "9"):
             monkeypatch.setattr("sglang_kevlar.cluster.join.version", lambda _, release=release: release)
             for order in (frontends, frontends[::-1]):
-                assert (await asyncio.to_thread(ask, order, None)).kevlar["sglang"] == release
+                assert (await asyncio.to_thread(ask, order, None)).upstream == release
         upgraded.sessions.close()
 
     play(script)
@@ -588,12 +574,10 @@ def test_a_rank_queries_the_sources_of_its_weights(play) -> None:
 
 
 def test_group_with_another_protocol_version_is_refused_before_it_starts(play, monkeypatch) -> None:
-    monkeypatch.setattr("sglang_kevlar.cluster.join.AskMessage", partial(AskMessage, version=2))
+    monkeypatch.setattr("sglang_kevlar.cluster.join.AskMessage", partial(AskMessage, version=0))
 
     async def script(w: World) -> None:
-        with pytest.raises(
-            JoinRefusedError, match="this frontend speaks version 1 of the cluster's protocol, the group 2"
-        ):
+        with pytest.raises(JoinRefusedError, match="version 0 on the joining host"):
             await asyncio.to_thread(ask, w.addresses, None)
 
     play(script)
