@@ -10,6 +10,7 @@ from typing import get_args
 import msgspec
 
 from sglang_kevlar.cluster import protocol, wire
+from sglang_kevlar.config.configuration import Flags
 from sglang_kevlar.core import resume_state
 from sglang_kevlar.core.batch_sizes import BatchRecord, BatchSize
 from sglang_kevlar.core.queue_report import RankReport
@@ -56,15 +57,15 @@ over session reason
 BY_POSITION = """
 ResumedGenerateReqInput resume
 SwitchFeaturesReq switches
-ShadowPlanReq content target flushing
-CopyKvEarlyReq extra_key cache_salt tokens arrives
+ShadowPlanReq content target flushing last_flush
+CopyKvEarlyReq extra_key cache_salt tokens for_dp_rank
 TransferKvReq extra_key cache_salt tokens source room
 FetchWeightsReq ticket endpoints timeout
 ServeWeightsReq ticket network
 StartedReqOutput recomputed_tokens
 QueueReportOutput dp_rank rank added removed
 RankReport running queued free_tokens new_token_ratio is_prefilling max_reserved_tokens
-CopiedKvOutput missing
+CopiedKvOutput missing was_full
 RefusedReqOutput request message success
 ServeWeightsReqOutput ticket success message busy endpoints
 FetchWeightsReqOutput ticket success message busy bytes
@@ -90,7 +91,7 @@ def listed(text: str) -> dict[str, list[str]]:
 def messages_by_name() -> dict[str, list[str]]:
     """Messages by their wire tags. A struct that is sent only inside a message has no tag, and is listed by class."""
     kinds = [kind for kind in vars(protocol).values() if isinstance(kind, type) and issubclass(kind, msgspec.Struct)]
-    kinds += [shadow.ShadowCounters, BatchRecord, BatchSize]
+    kinds += [shadow.ShadowCounters, Flags, BatchRecord, BatchSize]
     return {
         kind.__struct_config__.tag or kind.__name__: list(kind.__struct_fields__)
         for kind in kinds

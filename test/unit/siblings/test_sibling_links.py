@@ -24,7 +24,7 @@ from sglang_kevlar.siblings import handshake, route
 from sglang_kevlar.siblings.connection import Connection, LinkError
 from sglang_kevlar.siblings.handshake import Identity
 from sglang_kevlar.siblings.neighbours import Neighbours
-from sglang_kevlar.siblings.protocol import PATH, Cancel, DiscardKv, Offer, Request
+from sglang_kevlar.siblings.protocol import PATH, SIBLING_VERSION, Cancel, DiscardKv, Hello, Offer, Request
 from sglang_kevlar.siblings.route import LendingRoute, Links
 from sglang_kevlar.siblings.source import Disconnect
 
@@ -113,6 +113,21 @@ async def test_an_upgraded_or_restarted_sibling_is_tried_again_as_soon_as_it_con
             await end.next()
         assert lender.neighbours.wanted([], [], 0.0) == ([upgraded] if key == KEY else [])
         assert {idle, elsewhere} <= lender.neighbours.rejections.keys()
+
+
+@pytest.mark.io
+async def test_servers_of_two_protocols_are_no_siblings() -> None:
+    class OfNextProtocol(Identity):
+        def hello(self) -> Hello:
+            return msgspec.structs.replace(super().hello(), version=SIBLING_VERSION + 1)
+
+    async with (
+        lending(OfNextProtocol(**vars(identity("lender")))) as lender,
+        borrowing(identity("borrower"), lender.port) as end,
+    ):
+        reason = f"it has version {SIBLING_VERSION + 1} of the sibling protocol, and this server {SIBLING_VERSION}"
+        assert await end.next() == Disconnect(reason, is_mismatch=True)
+    assert not lender.clients
 
 
 @pytest.mark.io
