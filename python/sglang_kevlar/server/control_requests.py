@@ -124,6 +124,10 @@ class ControlRequests:
         busy = (answer for answer, communicator in self._communicators.items() if communicator.is_busy)
         return not self.paused and all(answer is GetInternalStateReqOutput for answer in busy)
 
+    def why_restart_harms(self) -> str:
+        """A clause that says what a planned restart of a group would lose or disturb now; empty if nothing."""
+        return "" if self.is_idle() else "generation is paused, or an admin call is in progress"
+
     def may_have_stale_kv(self) -> bool:
         """Whether the last update that an earlier frontend made may have left KV of other weights in the caches."""
         return False

@@ -115,6 +115,14 @@ class ReplayingControlRequests(ControlRequests):
         changes = self._changes
         return super().is_idle() and self.rolling is None and not changes.update_open and not changes.released
 
+    def why_restart_harms(self) -> str:
+        self._changes.check_weight_files()
+        if self._changes.not_replayable is not None:
+            return "its weights cannot be loaded again from files"
+        if len(self.update_groups):
+            return "its ranks are in a trainer's process group"
+        return super().why_restart_harms()
+
     def may_have_stale_kv(self) -> bool:
         from_disk = self._changes.weights
         return self._changes.not_replayable is not None or (from_disk is not None and not from_disk.flush_cache)

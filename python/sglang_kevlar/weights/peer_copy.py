@@ -150,10 +150,11 @@ class WeightTransfers:
             if (other.group, other.epoch) not in failed and other.place.version == channel.place.version
             if other.lifecycle.reduced_layout == channel.lifecycle.reduced_layout
         ]
-        # Prefer a group on the same host, and a standby over a busy group.
+        # Prefer a group that passes its audits, one on the same host, and a standby over a busy group.
         return min(
             candidates,
             key=lambda o: (
+                "corruption" in o.lifecycle.known.marks,
                 bool(o.lifecycle.suspicions),
                 o.place.local != channel.place.local,
                 not o.place.standby,
