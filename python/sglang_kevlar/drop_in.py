@@ -18,8 +18,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 from sglang_kevlar import launch_server, serve_command
-from sglang_kevlar.config import cli, drop_in, given_flags
-from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT, FLEET_ENVIRONMENT
+from sglang_kevlar.config import api_keys, cli, drop_in, given_flags
+from sglang_kevlar.config.flag_table import FLEET_ENVIRONMENT
 from sglang_kevlar.config.plan import EXIT_CONFIG
 from sglang_kevlar.features import launcher
 from sglang_kevlar.runtime.launcher import signals
@@ -124,7 +124,7 @@ def _become_sglang(given: SglangCommand, flags: Sequence[str], environment: Mapp
     os.environ.clear()
     os.environ.update(environment)
     os.environ[command.REPLACE] = "0"
-    if os.environ.get(ADMIN_KEY_ENVIRONMENT):  # SGLang's command would ignore that key
+    if any(map(api_keys.from_environment, api_keys.SERVER_KEYS)):  # SGLang's command would ignore our variables
         cli.exec_stock_server(["serve", *flags] if given.is_serve else flags)
     sys.stdout.flush()
     os.execv(sys.executable, [sys.executable, *given.original])

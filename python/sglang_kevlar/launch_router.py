@@ -120,7 +120,7 @@ def _check(flags: Sequence[str], why_relayed: str) -> None:
     kevlar, upstream_flags = cli.split_args(flags, given_flags.in_file(flags))
     flag_errors.exit_on_mistake(upstream_flags, needs_model=False)
     if (own := pins.installed_version()) is not None:
-        for line in release.check(own, kevlar, given_flags.value(upstream_flags, "--api-key")):
+        for line in release.check(own, kevlar, given_flags.key(upstream_flags, "api_key")):
             print(line)
 
 

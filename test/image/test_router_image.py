@@ -16,6 +16,7 @@ from kevlar_testing.image import image_container
 from kevlar_testing.image.image_container import ROUTER, Container
 from kevlar_testing.ports import free_port
 from sglang_kevlar import __version__
+from sglang_kevlar.runtime import launch_secret
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]  # the first test waits for the build
 
@@ -63,7 +64,8 @@ def test_the_image_resumes_a_stream_and_stops_without_writing_a_file(
             async with router_process(command, tmp_path, image_container.ENVIRONMENT) as router:
                 async with client(router.url) as http:
                     async with http.stream("POST", "/generate", json=count_to(9)) as response:
-                        await http.post("/workers", json={"url": other.url})
+                        as_operator = launch_secret.headers_for(router.url)
+                        await http.post("/workers", json={"url": other.url}, headers=as_operator)
                         assert token_ids((await response.aread()).decode()) == [*range(1, 10)]
                     assert crashing.asked and "sglang_kevlar_redirects_total" in (await http.get("/metrics")).text
                 (pid,) = (pid for pid in container.pids() if os.stat(f"/proc/{pid}").st_uid != 0)

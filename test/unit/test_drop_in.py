@@ -12,7 +12,7 @@ import pytest
 
 from sglang_kevlar import drop_in
 from sglang_kevlar.config.drop_in import report_refusal
-from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT, FLEET_ENVIRONMENT
+from sglang_kevlar.config.flag_table import FLEET_ENVIRONMENT
 from sglang_kevlar.runtime.processes.status import StatusWriter
 from sglang_kevlar.upstream.command import REPLACE
 
@@ -125,9 +125,9 @@ def test_a_command_with_our_flags_fails_with_our_error(capsys) -> None:
 
 
 def test_sglangs_server_gets_the_admin_key_of_our_variable() -> None:
-    os.environ[ADMIN_KEY_ENVIRONMENT] = "secret"
+    os.environ["SGLANG_KEVLAR_ADMIN_API_KEY"] = "secret"
     with pytest.raises(ExecutedError) as executed:
         drop_in.run([*SERVE, "--use-ray"])
     command, environment = executed.value.args
     assert command[2:] == ["sglang_kevlar.runtime.stock", "serve", "--model-path", "org/model", "--use-ray"]
-    assert environment[ADMIN_KEY_ENVIRONMENT] == "secret"
+    assert environment["SGLANG_KEVLAR_ADMIN_API_KEY"] == "secret"

@@ -78,7 +78,7 @@ def test_no_import_is_part_of_a_cycle():
             "sglang,torch",
             [
                 *("router.workers", "router.shared", "router.relay", "core.routing", "observability", "config.keys"),
-                *("server.limits", "server.admin_key", "server.probe_paths", "server.request_ids"),
+                *("server.limits", "server.access", "server.probe_paths", "server.request_ids"),
                 "server.error_formats",
             ],
             id="parts-of-a-router",

@@ -17,7 +17,9 @@ from pathlib import Path
 from sglang_kevlar.chaos.report import Report
 from sglang_kevlar.chaos.run import STOP_TIMEOUT_S, CannotRunError, Run
 from sglang_kevlar.chaos.scenario import Kill, Scenario, ScenarioError, load, shipped
+from sglang_kevlar.config import api_keys
 from sglang_kevlar.config.flag_values import url
+from sglang_kevlar.runtime import launch_secret
 
 
 def _parse(argv: list[str] | None) -> argparse.Namespace:
@@ -36,7 +38,7 @@ def _parse(argv: list[str] | None) -> argparse.Namespace:
     length.add_argument(
         "--kills", type=int, metavar="N", help="Repeat the faults until this many processes were killed."
     )
-    parser.add_argument("--api-key", metavar="KEY", help="The server's --api-key.")
+    parser.add_argument("--api-key", metavar="KEY", help="The server's --api-key, or SGLANG_KEVLAR_API_KEY.")
     parser.add_argument("--validate", action="store_true", help="Validate the scenario without running it.")
     parser.add_argument("--list", action="store_true", help="List the built-in scenarios.")
     args = parser.parse_args(argv)
@@ -49,12 +51,20 @@ def _parse(argv: list[str] | None) -> argparse.Namespace:
     return args
 
 
+def _key(args: argparse.Namespace) -> str | None:
+    """The key for both URLs. A launch's secret serves only if both lead to that launch, and no gateway is between."""
+    if key := args.api_key or api_keys.from_environment("api_key"):
+        return key
+    secret = launch_secret.find(args.url)
+    return secret if args.admin_url is None or launch_secret.find(args.admin_url) == secret else None
+
+
 async def _run(args: argparse.Namespace, scenario: Scenario) -> str:
     seed = args.seed if args.seed is not None else secrets.randbelow(2**31)
     out = args.out or Path(time.strftime("chaos-%Y%m%d-%H%M%S"))
     with Report(out) as report:
         report.say(f"{args.scenario}: {scenario.description} (seed {seed})")
-        run = Run(scenario, report, args.url, args.admin_url or args.url, seed, args.api_key, args.minutes, args.kills)
+        run = Run(scenario, report, args.url, args.admin_url or args.url, seed, _key(args), args.minutes, args.kills)
         loop = asyncio.get_running_loop()
 
         def stop() -> None:

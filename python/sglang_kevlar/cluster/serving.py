@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import socket
 import sys
 import urllib.request
@@ -20,10 +19,9 @@ from http.client import HTTPException
 from typing import Any
 from urllib.parse import urlsplit
 
+from sglang_kevlar.config import api_keys
 from sglang_kevlar.runtime.processes.port_probe import open_url
 
-#: The environment variable that holds the server's --api-key.
-API_KEY = "SGLANG_KEVLAR_API_KEY"
 #: States in which a group receives requests. A suspect group receives them only if there is no better group.
 _SERVING = ("ready", "suspect")
 _MAX_BYTES = 16 * 1024 * 1024
@@ -36,7 +34,7 @@ class Lacking(Exception):
 def problem(frontend: str, name: str, timeout: float) -> str | None:
     """Why the group does not serve for this frontend; None if it does. Raises Lacking."""
     request = urllib.request.Request(f"{frontend.rstrip('/')}/kevlar/status")
-    if key := os.environ.get(API_KEY):
+    if key := api_keys.from_environment("api_key"):
         request.add_header("Authorization", f"Bearer {key}")
     try:
         with open_url(request, timeout, by_proxy=False) as response:

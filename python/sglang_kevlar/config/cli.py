@@ -15,7 +15,7 @@ from typing import Any, Literal, NoReturn, get_args, get_origin
 
 import msgspec
 
-from sglang_kevlar.config import address_flags, command_help, deleted_settings, drop_in
+from sglang_kevlar.config import address_flags, api_keys, command_help, deleted_settings, drop_in
 from sglang_kevlar.config.flag_table import FLAGS, KEY_ENVIRONMENT, fleet_from_environment, siblings_from_environment
 from sglang_kevlar.config.plan import KevlarArgs
 
@@ -40,7 +40,7 @@ HELP = command_help.CommandHelp(
         "--host ADDRESS": "Address to listen on. Default: 127.0.0.1.",
         "--port PORT": "Default: 30000.",
         "--api-key KEY": "Key that clients must send.",
-        "--admin-api-key KEY": "Key for the admin routes. Set it before other hosts can reach the port.",
+        "--admin-api-key KEY": "Key for weight updates and the other admin routes.",
         "--served-model-name NAME": "The model's name in the API.",
         "--context-length N": "Maximum tokens per request. Default: the model's.",
         "--mem-fraction-static F": "Fraction of GPU memory for weights and KV cache.",
@@ -258,7 +258,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[Kevlar
         values["siblings"] = siblings_from_environment() if values.get("siblings") is None else values["siblings"]
     except ValueError as error:
         parser.error(str(error))
-    args = KevlarArgs(**values)
+    args = api_keys.with_worker_keys(KevlarArgs(**values))
     if "worker_groups" in left_open([*in_file, *argv]):
         args = msgspec.structs.replace(args, worker_groups=max(args.worker_groups, args.standby_groups + 1))
     if problem := _problem(args):

@@ -18,8 +18,6 @@ from sglang_kevlar.core.settings import Policy
 
 #: Environment variable that holds the cluster key. Defined here because `config.keys` imports ZMQ.
 KEY_ENVIRONMENT = "SGLANG_KEVLAR_CLUSTER_KEY"
-#: Environment variable that holds the admin key, if no flag gives one. `ctl` reads it too.
-ADMIN_KEY_ENVIRONMENT = "SGLANG_KEVLAR_ADMIN_API_KEY"
 #: Environment variable that turns the detection of slow worker groups off.
 NO_SLOW_DETECTION_ENVIRONMENT = "SGLANG_KEVLAR_DISABLE_SLOW_DETECTION"
 #: Environment variable that gives the value of --fleet, if the flag is not given.
@@ -544,8 +542,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     admin_key_optional: Annotated[
         bool,
         Flag(
-            "With SGLang 1.0, allow weight updates, pause and the other admin routes without --admin-api-key, as "
-            "SGLang 0.5 does. A server that listens only on loopback always allows them."
+            "Without --admin-api-key, let every client call the admin routes: update weights, pause, drain, add "
+            "workers. For RL frameworks, which send no key. Web pages are still refused.",
+            relay_mode=True,
         ),
     ] = False
     listen: Annotated[
@@ -571,7 +570,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     worker_api_key: Annotated[
         str | None,
         Flag(
-            "API key sent to the external workers. Default: the value of --api-key.",
+            "API key sent to the external workers; or SGLANG_KEVLAR_WORKER_API_KEY. Default: the value of --api-key.",
             address_flags.usable_key,
             metavar="KEY",
             relay_mode=True,
@@ -580,8 +579,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     worker_admin_api_key: Annotated[
         str | None,
         Flag(
-            "The external workers' --admin-api-key, sent with /flush_cache and /abort_request. Default: each worker's "
-            "API key.",
+            "The external workers' --admin-api-key, sent with /flush_cache and /abort_request, which then need an "
+            "admin; or SGLANG_KEVLAR_WORKER_ADMIN_API_KEY. Default: each worker's API key.",
             address_flags.usable_key,
             metavar="KEY",
             relay_mode=True,

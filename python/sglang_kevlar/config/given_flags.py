@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from sglang_kevlar.config import cli, support_matrix
+from sglang_kevlar.config import api_keys, cli, support_matrix
 from sglang_kevlar.config.support_table import DROPPED
 from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
@@ -35,6 +35,11 @@ def value(argv: Sequence[str], flag: str) -> str | None:
         elif word.startswith(f"{flag}="):
             found = word.partition("=")[2]
     return found
+
+
+def key(argv: Sequence[str], field: str) -> str | None:
+    """The key of this field of ``ServerArgs``, from its flag or else from the environment."""
+    return value(argv, cli.option(field)) or api_keys.from_environment(field)
 
 
 def given(argv: Sequence[str]) -> set[str]:

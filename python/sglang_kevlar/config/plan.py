@@ -258,6 +258,8 @@ class Paths:
         self.lock = f"{run_dir}/lock"
         self.plan = f"{run_dir}/plan.json"
         self.server_args = f"{run_dir}/server_args.pickle"
+        #: See `runtime.launch_secret`.
+        self.secret = f"{run_dir}/secret"
         self.control = f"ipc://{run_dir}/control{self._of_frontend}"
         self.prometheus = f"{run_dir}/metrics"
         #: SGLang's cache, for a user without a writable home.

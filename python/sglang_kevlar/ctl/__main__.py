@@ -12,13 +12,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from sglang_kevlar import shadow_sizing
+from sglang_kevlar.config import api_keys
 from sglang_kevlar.config.flag_values import url
 from sglang_kevlar.config.plan import DRAIN_GRACE_S, WEIGHTS_GRACE_S
 from sglang_kevlar.ctl import tables
 from sglang_kevlar.ctl.maintenance import Maintenance
 from sglang_kevlar.ctl.server import CommandError, CorruptionFoundError, Server
 
-API_KEY, ADMIN_API_KEY = "SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY"
+API_KEY = api_keys.KEY_ENVIRONMENTS["api_key"]
+ADMIN_API_KEY = api_keys.KEY_ENVIRONMENTS["admin_api_key"]
 _DEFAULT_TIMEOUT_S = 600.0
 _EXIT_STATUS = """exit status:
   0  success
@@ -171,8 +173,8 @@ def run(args: argparse.Namespace) -> None:
     """Raises CommandError."""
     server = Server(
         args.url,
-        args.api_key or os.environ.get(API_KEY),
-        args.admin_api_key or os.environ.get(ADMIN_API_KEY),
+        args.api_key or api_keys.from_environment("api_key"),
+        args.admin_api_key or api_keys.from_environment("admin_api_key"),
     )
     if args.command == "status":
         status = server.status()

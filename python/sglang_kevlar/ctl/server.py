@@ -9,6 +9,7 @@ import urllib.parse
 import urllib.request
 from typing import Any
 
+from sglang_kevlar.runtime import launch_secret
 from sglang_kevlar.runtime.processes.port_probe import open_url
 
 _MAX_BYTES = 16 << 20
@@ -38,9 +39,10 @@ class Server:
     def __init__(self, url: str, api_key: str | None, admin_api_key: str | None, timeout: float = 10.0) -> None:
         self.url = url.rstrip("/")
         self._timeout = timeout
+        self._secret = launch_secret.find(self.url)
         #: A server may have separate client and admin keys. If only one key is given, it is used for both.
-        self._key = api_key or admin_api_key
-        self._admin_key = admin_api_key or api_key
+        self._key = self._secret or api_key or admin_api_key
+        self._admin_key = self._secret or admin_api_key or api_key
 
     def status(self) -> dict[str, Any]:
         """Raises CommandError."""
@@ -81,7 +83,7 @@ class Server:
                 request.add_header("Content-Type", "application/json")
             if key:
                 request.add_header("Authorization", f"Bearer {key}")
-            with open_url(request, timeout=timeout or self._timeout) as response:
+            with open_url(request, timeout=timeout or self._timeout, by_proxy=self._secret is None) as response:
                 return json.loads(response.read(_MAX_BYTES))
         except urllib.error.HTTPError as error:
             with error:

@@ -13,6 +13,7 @@ import httpx
 import msgspec
 
 from sglang_kevlar.client import AsyncResumingTransport
+from sglang_kevlar.runtime import launch_secret
 
 
 class _RetryAllTransport(AsyncResumingTransport):
@@ -33,14 +34,19 @@ class EngineOverHttp:
     """Implements part of SGLang's `TokenizerManager`; each method calls the route of the same name.
 
     Args:
-        url: The server's base URL.
+        url: The base URL of a server that listens already.
         on_answer: Called with each generation response, before the caller gets it.
     """
 
     def __init__(self, url: str, on_answer: Callable[[dict[str, Any]], None]) -> None:
         # The caller bounds concurrency. A connection limit here could block the call that pauses the other calls.
         connections = httpx.AsyncHTTPTransport(limits=httpx.Limits(max_connections=None))
-        self._client = httpx.AsyncClient(base_url=url, timeout=None, transport=_RetryAllTransport(connections))
+        self._client = httpx.AsyncClient(
+            base_url=url,
+            headers=launch_secret.headers_for(url),
+            timeout=None,
+            transport=_RetryAllTransport(connections),  # with a transport, httpx uses no proxy
+        )
         self._on_answer = on_answer
 
     async def generate_request(self, request: Any, _: Any = None) -> AsyncIterator[dict[str, Any]]:

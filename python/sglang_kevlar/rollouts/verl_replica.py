@@ -6,17 +6,21 @@ The launch returns what verl's does. verl's own code builds the flags, the outpu
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import logging
 import pickle
 import threading
+from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import Future
 from typing import Any
 
+import aiohttp
 import ray
 
 from sglang_kevlar.config import cli as config
 from sglang_kevlar.rollouts.engine_over_http import EngineOverHttp
+from sglang_kevlar.runtime import launch_secret
 from sglang_kevlar.runtime.launcher import embedded
 from sglang_kevlar.upstream.adapter import trainer_api
 
@@ -118,6 +122,19 @@ async def _start(flags: list[str], url: str) -> None:
 
 class _Adapter(AsyncHttpServerAdapter):
     """Sends weights to the server. verl's class targets an older SGLang, whose engine has fewer methods."""
+
+    #: Empty until the launch's secret has been found, which needs a frontend that listens.
+    _headers: Mapping[str, str] = {}
+
+    @contextlib.asynccontextmanager
+    async def _get_session(self) -> AsyncIterator[aiohttp.ClientSession]:
+        """verl opens a session for each attempt of each call."""
+        if not self._headers:
+            url = f"http://{self.server_args.host}:{self.server_args.port}"
+            self._headers = await asyncio.to_thread(launch_secret.headers_for, url)
+        async with super()._get_session() as session:
+            session.headers.update(self._headers)
+            yield session
 
     async def begin_weight_update(self, selector: str = "all") -> None:
         """No-op: the server begins and ends each update itself."""

@@ -207,6 +207,8 @@ FLAGS: tuple[RouterFlag, ...] = (
     # Keys and certificates
     RouterFlag("--api-key", "obeyed"),
     RouterFlag("--control-plane-api-keys", "obeyed", "--admin-api-key {}", default=[], nargs="*"),
+    # Not sglang-router's. It is here because RL frameworks configure the router only through `RouterArgs`.
+    RouterFlag("--admin-key-optional", "obeyed", default=False, default_text="only an admin may change the workers"),
     RouterFlag("--control-plane-audit-enabled", "without effect", remark="there is no audit log", default=False),
     *_alike(
         _NO_JWT,

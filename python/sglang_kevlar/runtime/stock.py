@@ -16,8 +16,7 @@ import sys
 from importlib.metadata import entry_points
 
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.config import cli, cuda_toolkit, flag_errors, given_flags
-from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT
+from sglang_kevlar.config import api_keys, cli, cuda_toolkit, flag_errors, given_flags
 from sglang_kevlar.observability import logged_keys
 
 torchvision_shim.install()
@@ -26,9 +25,10 @@ torchvision_shim.install()
 def with_keys(argv: list[str]) -> list[str]:
     """``argv`` with the keys from the environment. As in our server, a flag or the --config file takes precedence."""
     argv = [*argv, *json.loads(os.environ.pop(cli.STOCK_SECRETS_ENVIRONMENT, "[]"))]
-    admin_key = os.environ.get(ADMIN_KEY_ENVIRONMENT)
-    if admin_key and not given_flags.value(argv, "--admin-api-key"):
-        argv.append(f"--admin-api-key={admin_key}")
+    for field in api_keys.SERVER_KEYS:
+        key, flag = api_keys.from_environment(field), cli.option(field)
+        if key and not given_flags.value(argv, flag):
+            argv.append(f"{flag}={key}")
     return argv
 
 

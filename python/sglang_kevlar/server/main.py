@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.config.files import read_json
 from sglang_kevlar.config.plan import EXIT_CONFIG, LaunchPlan, Paths
+from sglang_kevlar.runtime import launch_secret
 from sglang_kevlar.runtime.bootstrap import check_upstream, describe, import_upstream, name_semaphores
 from sglang_kevlar.runtime.processes.linux import raised_oom_score
 from sglang_kevlar.runtime.processes.status import StatusWriter
@@ -111,7 +112,7 @@ def serve(
 
     from sglang_kevlar.runtime.monitor.loop_heartbeat import Repeated, beats
     from sglang_kevlar.server import (
-        admin_key,
+        access,
         admin_port,
         certificates,
         connections,
@@ -138,6 +139,7 @@ def serve(
     from sglang_kevlar.server.garbage import CollectAfterFailover
     from sglang_kevlar.server.startup_banner import log_startup_banner
     from sglang_kevlar.upstream import contract
+    from sglang_kevlar.upstream.adapter import http_api
 
     wait_until_active()
     args = plan.kevlar
@@ -164,7 +166,9 @@ def serve(
         refused_routes.install(app)
     for plugin in plugins:
         plugin.add_routes(app)
-    admin_key.install(app, plan, server_args, announce=paths.frontend == 0)
+    http_api.keep_key_check_outermost(app)
+    keys = access.Keys.of_launch(server_args, args, paths.secret)
+    access.install(app, keys)
     limits.install(app, args, manager.metrics, manager.failover.slots)
     early_keep_alive.install(app, args)
     request_ids.install(app, args)
@@ -192,20 +196,22 @@ def serve(
 
     def ready() -> None:
         if paths.frontend == 0:
+            keys.announce()
             log_startup_banner(server_args, plan.kevlar, manager, templates)
         on_ready()
 
     options = {"execute_warmup_func": warmup.skip} if plan.kevlar.only_routes else {}
-    http_server._setup_and_run_http_server(
-        server_args,
-        manager,
-        templates,
-        port_args,
-        init_result.scheduler_infos,
-        watchdog,
-        launch_callback=ready,
-        **options,
-    )
+    with launch_secret.offered(keys.secret):
+        http_server._setup_and_run_http_server(
+            server_args,
+            manager,
+            templates,
+            port_args,
+            init_result.scheduler_infos,
+            watchdog,
+            launch_callback=ready,
+            **options,
+        )
 
 
 def count_requests(manager: KevlarTokenizerManager) -> None:

@@ -19,6 +19,8 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import psutil
 
+from sglang_kevlar.runtime import launch_secret
+
 START_TIMEOUT = 300.0
 #: ignores $http_proxy, because the servers listen on loopback
 _open_directly = build_opener(ProxyHandler({})).open
@@ -145,7 +147,9 @@ class Server(Launch):
             return response.read()
 
     def post(self, path: str, timeout: float = 30.0) -> bytes:
-        with _open_directly(Request(self.url + path, method="POST"), timeout=timeout) as response:
+        """Call a route as the server's admin."""
+        request = Request(self.url + path, headers=launch_secret.headers_for(self.url), method="POST")
+        with _open_directly(request, timeout=timeout) as response:
             return response.read()
 
     def status(self) -> dict[str, Any]:

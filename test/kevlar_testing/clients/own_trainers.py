@@ -263,7 +263,7 @@ class OwnVerl(Trainer):
         rollout = OmegaConf.load(defaults / "rollout" / "rollout.yaml")
         model = OmegaConf.load(defaults / "model" / "hf_model.yaml")
         flags = dict(
-            attention_backend="torch_native", random_seed=7, enable_memory_saver=False, admin_key_optional=True,
+            attention_backend="torch_native", random_seed=7, enable_memory_saver=False,
             restart_backoff=0.1, restart_backoff_max=0.5, poison_deaths=5, max_redirects=50,
         )  # fmt: skip
         rollout.merge_with(dict(

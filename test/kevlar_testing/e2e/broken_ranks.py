@@ -33,6 +33,7 @@ from kevlar_testing.e2e import (
     planted_hangs,
     planted_models,
     raised_faults,
+    route_lists,
     step_calls,
 )
 from sglang_cpu import pacing
@@ -258,6 +259,11 @@ def with_raised_faults_on_simulated_gpu() -> None:
 def recording_step_calls() -> None:
     """Not broken."""
     step_calls.install()
+
+
+def listing_routes() -> None:
+    """Not broken."""
+    route_lists.install()
 
 
 def reporting_garbage() -> None:

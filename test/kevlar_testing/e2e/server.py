@@ -52,14 +52,18 @@ class Server:
         prefix: Sequence[str] = (),
         port: int | None = None,
         draws_seed: bool = False,
+        admin_key_optional: bool = True,
     ) -> None:
         """``private_shm`` and ``origin``: see `warm.popen`. ``cold``: not forked from `warm`. ``prefix``: a command
-        that executes the server's, which is then cold too."""
+        that executes the server's, which is then cold too. ``admin_key_optional``: the test calls admin routes without
+        a key, as an RL framework does."""
         cold = cold or bool(prefix)
         self.port = port or free_port()
         #: enters the network namespace from which the server is reachable
         self.network = contextlib.nullcontext if host is None else host.network
         self.url = f"http://127.0.0.1:{self.port}"
+        #: sent with `get` and `status`
+        self.headers: dict[str, str] = {}
         self._admin_port = flags[flags.index("--admin-port") + 1] if "--admin-port" in flags else None
         self.groups = len(behind) + (0 if model is None else groups)
         #: the epoch in which each group was last killed
@@ -72,6 +76,7 @@ class Server:
             command += ["--worker-groups", str(groups), "--dtype", "float32"]
             command += [] if draws_seed else ["--random-seed", "7"]
         command += ["--port", str(self.port), *(["--worker-urls", *behind] if behind else []), *flags]
+        command += ["--admin-key-optional"] if admin_key_optional else []
         if not any(flag.startswith("--restart-backoff") for flag in flags):
             command += RESTART
         if groups != 1 and model is not None and "--next-epoch" not in flags:
@@ -108,11 +113,11 @@ class Server:
 
     def get(self, path: str, timeout: float = 10) -> httpx.Response:
         with self.network():
-            return httpx.get(self.url + path, timeout=timeout)
+            return httpx.get(self.url + path, headers=self.headers, timeout=timeout)
 
     def status(self) -> dict[str, Any]:
         with self.network():
-            return httpx.get(f"{self.admin_url}/kevlar/status", timeout=10).json()
+            return httpx.get(f"{self.admin_url}/kevlar/status", headers=self.headers, timeout=10).json()
 
     def group(self, group: int) -> dict[str, Any]:
         return self.status()["groups"][group]

@@ -27,6 +27,7 @@ from sglang_kevlar.router.workers.discovery import routes
 from sglang_kevlar.router.workers.discovery.failover_registry import FailoverWorkerRegistry
 from sglang_kevlar.router.workers.source import ExternalWorkers
 from sglang_kevlar.router.workers.table import addresses_from_flags
+from sglang_kevlar.server import access
 from sglang_kevlar.server.failover import ResponseSink
 from sglang_kevlar.upstream.adapter import http_api
 
@@ -220,6 +221,7 @@ class Calls:
         routes.install(self.app, world.servers, http_api.add_admin_route)
         if key or admin_key:
             http_api.check_keys(self.app, api_key=key, admin_api_key=admin_key)
+        access.install(self.app, access.Keys(key, admin_key, is_admin_key_optional=True))
 
     async def ask(self, method: str, path: str, body: Any = None, **headers: str) -> Exchange:
         data = b"" if body is None else json.dumps(body).encode()

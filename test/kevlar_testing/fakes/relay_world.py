@@ -7,6 +7,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest import mock
 
 from kevlar_testing.fakes.asgi_exchange import Exchange
 from kevlar_testing.fakes.scripted_http import (
@@ -24,9 +25,12 @@ from sglang_kevlar.router.relay.standalone.app import application
 from sglang_kevlar.router.relay.standalone.flags import HttpArgs, Settings
 from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
 from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
+from sglang_kevlar.runtime import launch_secret
+from sglang_kevlar.server.access import Keys
 
 MODE, REASON, UNPROTECTED = "x-kevlar-mode", "x-kevlar-relay-reason", "x-kevlar-unprotected"
 INFO = {"model_path": "m", "version": "1.0.1", "max_total_num_tokens": 1 << 20, "incremental_streaming_output": True}
+SECRET = "the launch's secret"
 ODD_JSON = b'{"odd":   "spaces"}'
 _MONITORED = ("/server_info", "/openapi.json", "/model_info", "/ready", "/v1/loads?include=core", "/health_generate")
 
@@ -146,11 +150,14 @@ async def router(
 ) -> AsyncIterator[Router]:
     """Yields the router once all ``workers`` serve, except those that are given as URLs."""
     urls = tuple(each if isinstance(each, str) else each.url for each in workers)
+    flags.setdefault("admin_key_optional", True)
     settings = Settings(KevlarArgs(worker_groups=0, worker_urls=urls, **flags), http or HttpArgs())
     core = StandaloneRouter(settings.kevlar, settings.http.api_key, NoMetrics(), "this is a test")
+    with mock.patch.object(launch_secret, "of_launch", return_value=SECRET):
+        keys = Keys.of_launch(settings.http, settings.kevlar, secret_path=None)
     running = asyncio.create_task(core.run())
     try:
-        found = Router(core, application(core, settings, NoMetrics()))
+        found = Router(core, application(core, settings, keys, NoMetrics()))
         await found.until_serving(sum(not isinstance(each, str) for each in workers))
         yield found
         assert not running.done(), running.exception()

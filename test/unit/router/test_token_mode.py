@@ -44,6 +44,7 @@ from sglang_kevlar.router.token_mode.resume.messages import WorkerFieldsOutput
 from sglang_kevlar.router.workers.server_info import fields_of
 from sglang_kevlar.router.workers.table import WorkerAddress
 from sglang_kevlar.server import error_formats
+from sglang_kevlar.server.access import Keys
 from sglang_kevlar.server.calls import ActiveCalls
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
@@ -118,15 +119,18 @@ async def test_a_router_without_sglang_handles_each_route_as_one_with_sglang_doe
 def test_router_without_sglang_requires_the_same_api_keys_as_sglang(api_key, admin_key):
     normal, admin = auth.AuthLevel.NORMAL, auth.AuthLevel.ADMIN_OPTIONAL
     levels = dict.fromkeys(("/generate", "/kevlar/status", "/ready", "/metrics", "/health_generate", "/new"), normal)
-    levels |= dict.fromkeys(("/flush_cache", "/abort_request", "/workers", "/kevlar/groups/0/drain"), admin)
+    levels |= dict.fromkeys(("/flush_cache", "/abort_request", "/workers", "/kevlar/audit"), admin)
     for path, level in levels.items():
-        for method in ("POST", "OPTIONS"):
+        for method in ("GET", "OPTIONS"):
             for sent in (None, "client", "admin", "wrong"):
                 header, both = sent and f"Bearer {sent}", {"api_key": api_key, "admin_api_key": admin_key}
                 theirs = auth.decide_request_auth(
                     method=method, path=path, authorization_header=header, auth_level=level, **both
                 )
-                assert (keys.required_key(method, path, **both) in (None, sent)) == theirs.allowed, (path, sent)
+                assert (keys.required_key(method, path, Keys(api_key, admin_key)) in (None, sent)) == theirs.allowed, (
+                    path,
+                    sent,
+                )
 
 
 # ---- the choice of the mode

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from kevlar_testing.fakes.relay_world import INFO, respond_json, respond_with, router, worker
+from kevlar_testing.fakes.relay_world import INFO, SECRET, respond_json, respond_with, router, worker
 from sglang_kevlar.router.relay.standalone.flags import HttpArgs
 from sglang_kevlar.router.workers.http import WorkerHttp
 
@@ -30,6 +30,23 @@ async def test_an_admin_request_reaches_a_worker_that_has_an_admin_key(path):
             assert (await ours.ask(path, {"rid": "a"}, authorization="Bearer admin")).status == 200
             assert (await ours.ask(path, {"rid": "a"}, authorization="Bearer client")).status == 401
             assert (await ours.ask("/unknown", {}, authorization="Bearer client")).status == 200
+
+
+@pytest.mark.parametrize("path", ["/flush_cache", "/abort_request"])
+async def test_a_router_without_an_admin_key_lends_the_workers_only_to_its_operator(path):
+    flags = {"http": HttpArgs(api_key="client"), "worker_admin_api_key": "theirs", "admin_key_optional": False}
+    async with worker(with_two_keys) as server, router(server, **flags) as ours:
+        refused = await ours.ask(path, {"rid": "a"}, authorization="Bearer client")
+        assert refused.status == 403 and b"--admin-api-key" in refused.body
+        assert not [asked for asked in server.asked if asked.path == path]
+        assert (await ours.ask(path, {"rid": "a"}, authorization=f"Bearer {SECRET}")).status == 200
+
+
+async def test_the_launchs_secret_reaches_no_worker():
+    async with worker(respond_json) as server, router(server, admin_key_optional=False) as ours:
+        for path in ("/flush_cache", "/generate"):
+            assert (await ours.ask(path, {}, authorization=f"Bearer {SECRET}")).status == 200
+            assert server.asked[-1].path == path and "authorization" not in server.asked[-1].headers
 
 
 async def test_a_worker_that_was_added_by_a_request_does_not_get_the_admin_key():

@@ -21,6 +21,7 @@ from sglang_kevlar.router.token_mode.startup.waiting import first_server
 from sglang_kevlar.router.workers import source, table
 from sglang_kevlar.router.workers.discovery import routes
 from sglang_kevlar.router.workers.table import WorkerAddress
+from sglang_kevlar.runtime import launch_secret
 
 pytestmark = pytest.mark.gate
 
@@ -200,8 +201,10 @@ async def test_router_without_workers_waits_for_the_first(tmp_path) -> None:
         early = await client.post("/v1/chat/completions", json={})
         assert early.status_code == 503 and "POST /workers" in early.json()["error"]["message"]
         assert not waits.done()
-        added = await client.post("/workers", json={"url": server.url})
-        assert added.status_code == 202
+        refused = await client.post("/workers", json={"url": server.url})
+        as_operator = await asyncio.to_thread(launch_secret.headers_for, str(client.base_url))
+        added = await client.post("/workers", json={"url": server.url}, headers=as_operator)
+        assert (refused.status_code, added.status_code) == (403, 202)
     assert (await asyncio.wait_for(waits, 60))[server.url]["model_path"] == "m"
     await server.die()
     assert read_json(paths.servers, list[WorkerAddress]) == [WorkerAddress(server.url, "k")]

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from sglang_kevlar.config import cli, flag_errors, given_flags
-from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT
 from sglang_kevlar.observability import logged_keys
 from sglang_kevlar.runtime import stock
 
@@ -42,7 +41,7 @@ def start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
 @pytest.mark.parametrize(
     ("flags", "config", "keys"),
     [
-        ("", "", (None, "-secret variable")),
+        ("", "", ("secret variable", "-secret variable")),
         ("--admin-api-key= --api-key secret-a", "", ("secret-a", "-secret variable")),
         ("--admin-api secret-b --api-key=secret-a", "api-key: secret-c", ("secret-a", "secret-b")),
         ("", "api-key: secret-c\nadmin-api-key: secret-d\nworker-groups: 2", ("secret-c", "secret-d")),
@@ -52,7 +51,8 @@ def start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
 def test_sglang_gets_every_key_and_the_command_line_has_none(start, monkeypatch, flags, config, keys) -> None:
     from sglang.srt import server_args
 
-    monkeypatch.setenv(ADMIN_KEY_ENVIRONMENT, "-secret variable")
+    monkeypatch.setenv("SGLANG_KEVLAR_ADMIN_API_KEY", "-secret variable")
+    monkeypatch.setenv("SGLANG_KEVLAR_API_KEY", "secret variable\n")
     monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
     command = start(flags, config)
     assert command[:3] == [sys.executable, "-m", stock.__name__]

@@ -57,7 +57,7 @@ BROADCAST_ENDPOINTS = ("flush_cache", "abort_request")
 #: the admin endpoints that apply to a frontend with SGLang itself
 FRONTEND_ADMIN_ENDPOINTS = ("configure_logging", "freeze_gc_async", "set_trace_level")
 #: Admin routes of later SGLang releases. They pause a worker or change its weights.
-_ADMIN_PREFIXES = ("/checkpoint/", "/plugin_weight_update", "/unified-cache/")
+LATER_ADMIN_PREFIXES = ("/checkpoint/", "/plugin_weight_update", "/unified-cache/")
 _OWN_PREFIXES = ("/kevlar", "/metrics", "/workers", "/ready", "/docs", "/redoc", "/openapi.json")
 #: SGLang asks for no key on any path that begins with one of these.
 KEYLESS_PREFIXES = ("/health", "/liveness", "/ready", "/metrics")
@@ -67,7 +67,7 @@ def kind_of(endpoint: Endpoint | None, path: str, only_routes: bool) -> RouteKin
     """``only_routes``: all worker groups are external workers."""
     if path.startswith(_OWN_PREFIXES):
         return RouteKind.OWN
-    if path.startswith(_ADMIN_PREFIXES):
+    if path.startswith(LATER_ADMIN_PREFIXES):
         return RouteKind.SINGLE_WORKER_ADMIN
     if endpoint is None:
         return RouteKind.OWN if path.startswith(KEYLESS_PREFIXES) else RouteKind.UNKNOWN

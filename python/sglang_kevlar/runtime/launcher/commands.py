@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from sglang_kevlar.config import api_keys
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs
 from sglang_kevlar.runtime.processes import run_dir as rundir
 
@@ -59,6 +60,7 @@ def engine_commands(
     ``left_open``: fields of ``kevlar`` that the preparation decides (`config.cli.left_open`). ``sockets``: descriptors
     that the launcher already listens on (`HeldPorts.listen`).
     """
+    kevlar = api_keys.move_worker_keys_to_environment(kevlar)
     at = ["--run-dir", run_dir.path]
     if sockets:
         at += ["--sockets", *map(str, sockets)]

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from sglang_kevlar.config import (
+    api_keys,
     checks,
     drop_in,
     flag_errors,
@@ -36,7 +37,6 @@ from sglang_kevlar.config import (
 )
 from sglang_kevlar.config.checks import DevicesRefusedError, LaunchRefusedError
 from sglang_kevlar.config.files import write_atomically
-from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT
 from sglang_kevlar.config.plan import (
     EXIT_CONFIG,
     PROTOCOL_VERSION,
@@ -90,7 +90,7 @@ def main(argv: Sequence[str], plugins: Sequence[PreparationPlugin] = ()) -> int:
     parser.add_argument("--sockets", type=int, nargs="*", default=[], help="descriptors that the launcher listens on")
     parser.add_argument("--no-http", action="store_true", help="an offline engine, without HTTP")
     own = parser.parse_args(argv[:split])
-    kevlar = msgspec.json.decode(own.kevlar, type=KevlarArgs)
+    kevlar = api_keys.with_worker_keys(msgspec.json.decode(own.kevlar, type=KevlarArgs))
     join = None if own.join is None else msgspec.json.decode(own.join, type=JoinArgs)
     http = not own.no_http and join is None
     paths, flags = Paths(own.run_dir), list(argv[split + 1 :])
@@ -498,7 +498,8 @@ def _parse(argv: list[str]) -> ServerArgs:
         raise LaunchRefusedError(f"the flags could not be read: {describe_error(error)}") from error
     for note in notes:
         logger.warning("%s.", note)
-    server_args.admin_api_key = server_args.admin_api_key or os.environ.get(ADMIN_KEY_ENVIRONMENT) or None
+    for field in api_keys.SERVER_KEYS:
+        setattr(server_args, field, getattr(server_args, field) or api_keys.from_environment(field))
     if "--uvicorn-access-log-exclude-prefixes" not in given_flags.given(argv):
         server_args.uvicorn_access_log_exclude_prefixes = [*PROBES]
     return server_args

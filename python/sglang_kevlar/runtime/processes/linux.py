@@ -275,7 +275,7 @@ def memory_file(name: str) -> int:
     descriptor = _call("memfd_create", name.encode(), _MFD_CLOEXEC)
     if descriptor is not None:
         return descriptor
-    with tempfile.TemporaryFile() as file:
+    with tempfile.NamedTemporaryFile(prefix=name.replace("/", "-")) as file:  # /proc shows the name, as of a memfd
         return os.dup(file.fileno())
 
 

@@ -14,6 +14,8 @@ SERVER_INFO_MODULE = "sglang.srt.entrypoints.http_server" if IS_0_5_21 else "sgl
 HTTP_METRICS_MODULE = "sglang.srt.utils.common" if IS_0_5_21 else "sglang.srt.observability.http_request_metrics"
 SAGEMAKER_ENDPOINT = "sagemaker_chat_completions"
 
+_forced_paths: set[str] = set()
+
 
 def auth_level(route: Any) -> AuthLevel:
     return getattr(getattr(route, "endpoint", None), "_auth_level", AuthLevel.NORMAL)
@@ -22,11 +24,15 @@ def auth_level(route: Any) -> AuthLevel:
 def add_admin_route(
     app: Any, path: str, endpoint: Callable[..., Any], *, changes_weights: bool = False, **options: Any
 ) -> None:
+    if changes_weights:
+        _forced_paths.add(path)
     app.add_api_route(path, auth.auth_level(AuthLevel.ADMIN_OPTIONAL)(endpoint), **options)
 
 
-def set_admin_key_rule(required: bool, refusal: str) -> bool:
-    return False
+def take_over_admin_rule(app: Any) -> tuple[set[str], set[str]]:
+    """SGLang 0.5 leaves its weight updates to clients unless it has an admin key."""
+    admin_paths = {route.path for route in app.routes if auth_level(route) is not AuthLevel.NORMAL}
+    return set(_forced_paths), admin_paths - _forced_paths
 
 
 def keep_key_check_outermost(app: Any) -> None:

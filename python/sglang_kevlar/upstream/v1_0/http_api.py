@@ -20,7 +20,8 @@ HTTP_METRICS_MODULE = "sglang.srt.observability.http_request_metrics"
 #: the name of the endpoint function of ``/invocations``
 SAGEMAKER_ENDPOINT = "sagemaker_invocations"
 
-_strict_paths: set[str] = set()
+#: the paths that were ``ADMIN_FORCE`` before `take_over_admin_rule`
+_forced_paths: set[str] = set()
 
 
 def auth_level(route: Any) -> AuthLevel:
@@ -31,27 +32,25 @@ def auth_level(route: Any) -> AuthLevel:
 def add_admin_route(
     app: Any, path: str, endpoint: Callable[..., Any], *, changes_weights: bool = False, **options: Any
 ) -> None:
-    """Add a route that needs the admin key if there is one.
+    """Add a route on which SGLang's key check takes the admin key, and not the API key.
 
-    ``changes_weights``: the route follows SGLang's rule for weight updates, see `set_admin_key_rule`. ``options`` are
-    those of FastAPI's ``add_api_route``.
+    ``changes_weights``: the route needs an admin, as SGLang's weight updates do. ``options`` are those of FastAPI's
+    ``add_api_route``.
     """
     auth.AUTH_LEVELS[path] = AuthLevel.ADMIN_FORCE if changes_weights else AuthLevel.ADMIN_OPTIONAL
     app.add_api_route(path, endpoint, **options)
 
 
-def set_admin_key_rule(required: bool, refusal: str) -> bool:
-    """Decide whether weight updates, pause and the like are refused while the server has no admin key.
+def take_over_admin_rule(app: Any) -> tuple[set[str], set[str]]:
+    """Return the paths that need an admin, and those that need the admin key only if there is one.
 
-    Call this when the application has all its routes. ``refusal`` is the text of the 403. Returns whether the rule
-    is in force; SGLang 0.5 has none.
+    From now on SGLang treats the former like the latter, so the caller must refuse those who are no admin. Call this
+    when the application has all its routes.
     """
-    _strict_paths.update(path for path, level in auth.AUTH_LEVELS.items() if level is AuthLevel.ADMIN_FORCE)
-    auth.AUTH_LEVELS.update(
-        dict.fromkeys(_strict_paths, AuthLevel.ADMIN_FORCE if required else AuthLevel.ADMIN_OPTIONAL)
-    )
-    auth.ADMIN_API_KEY_MISSING_MESSAGE = refusal
-    return required
+    _forced_paths.update(path for path, level in auth.AUTH_LEVELS.items() if level is AuthLevel.ADMIN_FORCE)
+    auth.AUTH_LEVELS.update(dict.fromkeys(_forced_paths, AuthLevel.ADMIN_OPTIONAL))
+    admin_paths = {path for path, level in auth.AUTH_LEVELS.items() if level is not AuthLevel.NORMAL}
+    return set(_forced_paths), admin_paths - _forced_paths
 
 
 def keep_key_check_outermost(app: Any) -> None:

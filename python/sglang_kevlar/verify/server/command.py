@@ -32,7 +32,7 @@ import msgspec
 import psutil
 
 from sglang_kevlar import demo, serve_command
-from sglang_kevlar.config import cli, flag_errors, given_flags, removed_flags
+from sglang_kevlar.config import api_keys, cli, flag_errors, given_flags, removed_flags
 from sglang_kevlar.runtime import engine_required
 from sglang_kevlar.runtime.processes.linux import adopt_orphans
 from sglang_kevlar.verify import hardware
@@ -93,7 +93,7 @@ def main(argv: Sequence[str]) -> int:
         parser.error(str(error))
     for name, (_, on_gpus, on_cpus, _) in _LOAD_OPTIONS.items():
         vars(args)[name] = vars(args)[name] or (on_gpus if gpus else on_cpus)
-    for name in ("SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY"):
+    for name in api_keys.VARIABLES:
         os.environ.pop(name, None)
     recoveries = [] if args.skip_recoveries else server_flags.faster_recoveries(flags, gpus > 0)
     # A server names a GPU that does not exist better than the probe would.

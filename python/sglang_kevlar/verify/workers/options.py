@@ -45,7 +45,7 @@ def parse(argv: Sequence[str]) -> Options:
     for flag in given_flags.given(flags).intersection(_REFUSED_FLAGS):
         parser.error(f"{flag} does not apply to the temporary router of this command; leave it out")
     args, _ = cli.split_args(flags, given_flags.in_file(flags))
-    return Options(own.prompt, own.timeout, router_flags, args, given_flags.value(flags, "--api-key"))
+    return Options(own.prompt, own.timeout, router_flags, args, given_flags.key(flags, "api_key"))
 
 
 def _parser() -> argparse.ArgumentParser:

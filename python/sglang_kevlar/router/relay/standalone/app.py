@@ -19,10 +19,11 @@ from sglang_kevlar.router.relay.middleware import RelayMiddleware
 from sglang_kevlar.router.relay.standalone import sglang_routes
 from sglang_kevlar.router.relay.standalone.flags import Settings
 from sglang_kevlar.router.relay.standalone.idempotency import RESUMABLE_HEADER, NoResumableStreams
-from sglang_kevlar.router.relay.standalone.keys import KeyCheck
+from sglang_kevlar.router.relay.standalone.keys import ADMIN_ROUTES, KeyCheck
 from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
 from sglang_kevlar.router.workers.discovery import routes
 from sglang_kevlar.server import admin_routes, connection_limit, probe_paths
+from sglang_kevlar.server.access import AccessCheck, Keys
 from sglang_kevlar.server.admin_port import AdminGate
 from sglang_kevlar.server.early_keep_alive import EarlyKeepAlive
 from sglang_kevlar.server.error_formats import EXPOSED_HEADERS
@@ -32,14 +33,14 @@ from sglang_kevlar.server.messages_key import MessagesKey
 from sglang_kevlar.server.request_ids import RequestIds
 
 
-def application(router: StandaloneRouter, settings: Settings, metrics: NoMetrics) -> ASGIApp:
+def application(router: StandaloneRouter, settings: Settings, keys: Keys, metrics: NoMetrics) -> ASGIApp:
     """The layers are listed from the innermost to the outermost."""
-    args, http = settings.kevlar, settings.http
+    args = settings.kevlar
     app: ASGIApp = _own_routes(router, metrics)
     app = NoResumableStreams(RelayMiddleware(app, args, router.relay, sglang_routes.find_endpoint))
-    if http.api_key or http.admin_api_key:
-        app = MessagesKey(KeyCheck(app, http.api_key, http.admin_api_key), http.api_key)
-    admin_paths = frozenset({routes.PATH, *filter(sglang_routes.is_admin_path, sglang_routes.BY_PATH)})
+    if keys.api_key is not None:
+        app = MessagesKey(KeyCheck(app, keys), keys.api_key)
+    admin_paths = frozenset({routes.PATH, *sglang_routes.ADMIN_PATHS})
     connection_limit.configure(is_router=True, admin_paths=admin_paths, on_refused=metrics.refused)
     if args.max_concurrent_requests > 0 or args.request_timeout_secs:
         app = Limits(app, args, admin_paths, metrics, router.failover.slots)
@@ -51,6 +52,7 @@ def application(router: StandaloneRouter, settings: Settings, metrics: NoMetrics
         allow_headers=["*"],
         expose_headers=[*EXPOSED_HEADERS, RESUMABLE_HEADER.decode()],
     )
+    app = AccessCheck(app, ADMIN_ROUTES.need_of, keys)
     app = RequestIds(app, args.request_id_headers)
     app = ClientConnections(app, args.stream_keep_alive)
     app = probe_paths.ProbePaths(PageFiles(app), probe_paths.ROUTER_ALIASES)
@@ -73,4 +75,4 @@ def _own_routes(router: StandaloneRouter, metrics: NoMetrics) -> FastAPI:
 
 
 def _add_admin_route(app: Any, path: str, endpoint: Callable[..., Any], **options: Any) -> None:
-    app.add_api_route(path, endpoint, **options)  # `keys` knows the admin routes by their paths
+    app.add_api_route(path, endpoint, **options)  # `server.access` knows our admin routes by their paths

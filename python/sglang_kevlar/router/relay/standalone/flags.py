@@ -10,9 +10,8 @@ from dataclasses import dataclass, field, fields
 
 import msgspec
 
-from sglang_kevlar.config import cli, flag_table, given_flags
+from sglang_kevlar.config import api_keys, cli, flag_table, given_flags
 from sglang_kevlar.config.address_flags import usable_key
-from sglang_kevlar.config.flag_table import ADMIN_KEY_ENVIRONMENT
 from sglang_kevlar.config.flag_values import port
 from sglang_kevlar.config.installation import INSTALL_COMMAND
 from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, KevlarArgs
@@ -86,7 +85,7 @@ def parse(argv: Sequence[str]) -> Settings:
         cli.refuse(_unknown(unknown[0]))
     given = vars(parsed)
     given["enable_metrics"] = given.get("enable_metrics", False) or bool(kevlar.prometheus_port)
-    given["admin_api_key"] = given.get("admin_api_key") or os.environ.get(ADMIN_KEY_ENVIRONMENT) or None
+    given |= {key: given.get(key) or api_keys.from_environment(key) for key in api_keys.SERVER_KEYS}
     http = HttpArgs(**{each.name: given[each.name] for each in fields(HttpArgs) if each.name in given})
     if problem := _problem(kevlar, http):
         cli.refuse(problem)

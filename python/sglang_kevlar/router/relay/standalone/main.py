@@ -22,9 +22,11 @@ from sglang_kevlar.router.relay.standalone.ports import open_ports
 from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
 from sglang_kevlar.router.workers import tls
 from sglang_kevlar.router.workers.discovery.kubernetes_api import why_not_in_cluster
+from sglang_kevlar.runtime import launch_secret
 from sglang_kevlar.runtime.launcher.output import passing
 from sglang_kevlar.runtime.launcher.signals import is_ignored
 from sglang_kevlar.runtime.processes.shutdown import HOW_TO_CUT, Interrupts
+from sglang_kevlar.server.access import Keys
 from sglang_kevlar.server.garbage import CollectAfterFailover
 from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
 
@@ -77,8 +79,9 @@ async def _serve(settings: Settings, why_relayed: str) -> None:
     args, http = settings.kevlar, settings.http
     metrics = PrometheusMetrics((), is_shared=False) if http.enable_metrics else NoMetrics()
     router = StandaloneRouter(args, http.api_key, metrics, why_relayed)
+    keys = Keys.of_launch(http, args, secret_path=None)
     try:
-        url, services = open_ports(application(router, settings, metrics), settings)
+        url, services = open_ports(application(router, settings, keys, metrics), settings)
     except OSError as error:
         raise StartError(str(error)) from error
     services.append(router.integrity)
@@ -89,11 +92,12 @@ async def _serve(settings: Settings, why_relayed: str) -> None:
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLD)
     router.failover.hooks.append(CollectAfterFailover())
-    with _signals() as signals:
+    with _signals() as signals, launch_secret.offered(keys.secret):
         running = asyncio.create_task(router.run())
         stopping = asyncio.create_task(_drain_on_signal(router, signals, args.drain_timeout))
         for service in services:
             service.start()
+        keys.announce()
         logger.info("The router serves at %s in relay mode, because %s.", url, why_relayed)
         try:
             await asyncio.wait([running, stopping], return_when=asyncio.FIRST_COMPLETED)

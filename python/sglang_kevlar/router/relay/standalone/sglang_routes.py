@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from starlette.types import Scope
 
-from sglang_kevlar.router.relay.route_table import Endpoint
+from sglang_kevlar.router.relay.route_table import LATER_ADMIN_PREFIXES, Endpoint
 
 #: The endpoint's name matters only where `relay.route_table` or `server.error_formats` lists it.
 _NAMED = {
@@ -59,6 +59,11 @@ _BY_PREFIX = {
     "/v1/responses/": Endpoint("v1_cancel_responses"),
     "/dumper/": _ADMIN,
 }
+#: as Starlette spells them
+ADMIN_PATHS = frozenset(
+    [path for path, endpoint in BY_PATH.items() if endpoint.is_admin]
+    + [prefix + "{rest:path}" for prefix in ("/dumper/", *LATER_ADMIN_PREFIXES)]
+)
 
 
 def find_endpoint(scope: Scope) -> Endpoint | None:

@@ -62,7 +62,7 @@ class RouterPreparation(PreparationPlugin):
 
 def set_up_access(kevlar: KevlarArgs, argv: Sequence[str]) -> str | None:
     """Load the certificates for external workers, and return their API key. Raises LaunchRefusedError."""
-    key = kevlar.worker_api_key or given_flags.value(argv, "--api-key")
+    key = kevlar.worker_api_key or given_flags.key(argv, "api_key")
     if (kevlar.only_routes or kevlar.worker_urls) and (problem := usable_key(key or None)):
         raise LaunchRefusedError(f"--api-key, which is sent to the workers, {problem}")
     tls.use(kevlar)

@@ -24,7 +24,8 @@ from sglang_kevlar.router.workers.discovery.registry import WorkerRegistry
 from sglang_kevlar.router.workers.probe import ServerInfo
 from sglang_kevlar.router.workers.source import ExternalWorkers
 from sglang_kevlar.router.workers.table import ExternalWorker
-from sglang_kevlar.server import certificates, probe_paths
+from sglang_kevlar.runtime import launch_secret
+from sglang_kevlar.server import access, certificates, probe_paths
 from sglang_kevlar.server.admin_port import ExtraPort, tls_of
 from sglang_kevlar.server.error_formats import own_refusal
 from sglang_kevlar.server.http_protocol import HttpProtocol, lengthen_idle_timeout
@@ -51,7 +52,7 @@ class Waiting(WorkerRegistry):
             self.first.set_result({known.url: self.source.facts(known).info})
 
 
-def application(servers: WorkerRegistry, key: str | None, admin_key: str | None) -> FastAPI:
+def application(servers: WorkerRegistry, keys: access.Keys) -> FastAPI:
     app = FastAPI()
     routes.install(app, servers, http_api.add_admin_route)
 
@@ -64,8 +65,8 @@ def application(servers: WorkerRegistry, key: str | None, admin_key: str | None)
 
     app.add_api_route(FRONTEND_READY, alive, methods=["GET"])
     app.add_api_route("/{path:path}", no_worker, methods=["GET", "POST", "PUT", "DELETE"])
-    if key or admin_key:
-        http_api.check_keys(app, key, admin_key)
+    http_api.check_keys(app, keys.api_key, keys.admin_key)
+    access.install(app, keys)
     probe_paths.install(app, only_routes=True)  # frameworks ask for /health before they add a server
     return app
 
@@ -80,10 +81,11 @@ class _Port(ExtraPort):
 
 def first_server(args: KevlarArgs, paths: Paths, sockets: Sequence[int], server_args: Any) -> Mapping[str, ServerInfo]:
     """Wait for the first worker. Returns its server info, by its URL."""
+    keys = access.Keys.of_launch(server_args, args, paths.secret)
 
     async def wait() -> Mapping[str, ServerInfo]:
         servers = Waiting(args, paths, server_args.api_key)
-        app = application(servers, server_args.api_key, server_args.admin_api_key)
+        app = application(servers, keys)
         level = server_args.log_level_http or server_args.log_level
         listening = [socket.socket(fileno=each) for each in sockets]
         lengthen_idle_timeout()
@@ -106,4 +108,5 @@ def first_server(args: KevlarArgs, paths: Paths, sockets: Sequence[int], server_
             servers.source.close()
             await asyncio.sleep(0)
 
-    return asyncio.run(wait())
+    with launch_secret.offered(keys.secret):
+        return asyncio.run(wait())

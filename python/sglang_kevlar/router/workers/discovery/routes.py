@@ -37,9 +37,6 @@ def install(app: FastAPI, registry: WorkerRegistry, add_admin_route: AddAdminRou
 
     async def workers(request: Request) -> JSONResponse:
         try:
-            if request.method != "GET" and "origin" in request.headers:
-                # SGLang's CORS policy lets any web page call this server, and no page needs to change workers.
-                raise _RefusedError(HTTPStatus.FORBIDDEN, "FORBIDDEN", "workers cannot be changed from a web page")
             if request.method == "POST":
                 address = _parse_address(request, await request.body())
                 registry.register(address)
