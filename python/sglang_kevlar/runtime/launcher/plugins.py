@@ -39,8 +39,6 @@ class FrontendLaunch:
     view: Any
     #: the flags that ``server_args`` was parsed from
     argv: list[str]
-    #: Resolves the same flags for this host's own hardware. Raises LaunchRefusedError.
-    resolve_here: Callable[[], ServerArgs]
 
 
 @dataclass(frozen=True)

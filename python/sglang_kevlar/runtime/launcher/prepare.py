@@ -151,10 +151,7 @@ def prepare(
     _pin_names(paths, kevlar, server_args, join)
     _pin_files(paths, kevlar, server_args)
     if kevlar.has_only_remote_groups:
-        resolve_here = partial(resolve_again, kevlar, argv, None)
-        _resolve_like_replicas(
-            FrontendLaunch(launch_id, kevlar, server_args, _decided(server_args), argv, resolve_here), plugins
-        )
+        _resolve_like_replicas(FrontendLaunch(launch_id, kevlar, server_args, _decided(server_args), argv), plugins)
     else:
         _resolve_and_check(server_args, node)
     _pin_files(paths, kevlar, _decided(server_args))  # SGLang may have chosen a template, or downloaded the model
