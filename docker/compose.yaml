@@ -1,5 +1,6 @@
 # One host. A server with two worker groups, each on a GPU of its own:
 #
+#   export SGLANG_KEVLAR_ADMIN_API_KEY=$(openssl rand -hex 32)
 #   MODELS=/srv/models docker compose -f docker/compose.yaml --profile server up
 #
 # Or in the parts that may be on several hosts, each restarted by itself: a frontend without a GPU, and groups that join it:
@@ -7,7 +8,7 @@
 #   python3 -m sglang_kevlar.cluster.keys >cluster.key && chmod 400 cluster.key && sudo chown 1000 cluster.key
 #   MODELS=/srv/models CLUSTER_KEY=$PWD/cluster.key docker compose -f docker/compose.yaml --profile cluster up
 #
-# The model is $MODELS/model. docs/getting-started/docker.md says more.
+# The model is $MODELS/model. Clients need SGLANG_KEVLAR_API_KEY if you set it. docs/getting-started/docker.md says more.
 name: sglang-kevlar
 
 x-process: &process
@@ -19,6 +20,10 @@ x-process: &process
   security_opt: ["no-new-privileges:true"]
   volumes:
     - ${MODELS:?the directory that contains model/}:/models:ro
+
+x-keys: &keys
+  SGLANG_KEVLAR_ADMIN_API_KEY: ${SGLANG_KEVLAR_ADMIN_API_KEY:?the key for admin routes, such as the output of openssl rand -hex 32}
+  SGLANG_KEVLAR_API_KEY: ${SGLANG_KEVLAR_API_KEY:-}
 
 services:
   server:
@@ -33,6 +38,7 @@ services:
       - --host=0.0.0.0
       - --port=30000
       - --worker-groups=2
+    environment: *keys
     ports: ["30000:30000"]
     # For torch and NCCL; the default is 64 MiB.
     shm_size: 8gb
@@ -56,6 +62,7 @@ services:
       - --worker-groups=0
       - --listen=0.0.0.0:31000
       - --cluster-key-file=/run/secrets/cluster-key
+    environment: *keys
     ports: ["30000:30000"]
     shm_size: 1gb
     secrets: [cluster-key]
@@ -75,7 +82,9 @@ services:
       - --cluster-key-file=/run/secrets/cluster-key
     shm_size: 8gb
     secrets: [cluster-key]
-    # A group has no HTTP: a frontend is asked whether it gets requests.
+    # A group has no HTTP: a frontend is asked whether it gets requests, with the clients' key.
+    environment:
+      SGLANG_KEVLAR_API_KEY: ${SGLANG_KEVLAR_API_KEY:-}
     healthcheck:
       test:
         - CMD

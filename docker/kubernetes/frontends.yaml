@@ -97,9 +97,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: SGLANG_KEVLAR_CLUSTER_KEY
               valueFrom: {secretKeyRef: {name: kevlar-cluster, key: key}}
-            # Without this key, any pod that reaches the port can drain and restart groups.
+            # For admin routes, such as drains. Without it, clients could abort requests and flush caches.
             - name: SGLANG_KEVLAR_ADMIN_API_KEY
-              valueFrom: {secretKeyRef: {name: kevlar-cluster, key: admin-key, optional: true}}
+              valueFrom: {secretKeyRef: {name: kevlar-cluster, key: admin-key}}
           ports:
             - {name: http, containerPort: 30000}
             - {name: cluster, containerPort: 31000}

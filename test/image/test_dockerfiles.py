@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 from sglang_kevlar.config import cli
+from sglang_kevlar.config.api_keys import KEY_ENVIRONMENTS
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.config.support_matrix import known_fields, option
 from sglang_kevlar.install_engine import pins
@@ -147,6 +148,15 @@ def test_services_use_valid_flags_and_have_time_to_drain(name: str) -> None:
     drain_s = float(dict(flag.partition("=")[::2] for flag in given)["--drain-timeout"])
     assert float(service["stop_grace_period"].removesuffix("s")) > drain_s + STOP_TIMEOUT_S
     assert service["shm_size"], "the default is 64 MiB"
+
+
+@pytest.mark.parametrize("name", SERVICES)
+def test_published_services_need_an_admin_key_and_all_get_the_clients_key(name: str) -> None:
+    service = yaml.safe_load(COMPOSE)["services"][name]
+    api_key, admin_key = KEY_ENVIRONMENTS["api_key"], KEY_ENVIRONMENTS["admin_api_key"]
+    assert service["environment"][api_key] == f"${{{api_key}:-}}"
+    assert service["environment"].get(admin_key, "").startswith(f"${{{admin_key}:?") == ("ports" in service)
+    assert "api-key" not in " ".join(service["command"])
 
 
 def test_groups_have_their_own_addresses_and_gpus() -> None:

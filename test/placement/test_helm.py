@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import re
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -29,6 +31,8 @@ from render_manifests import (
 )
 from sglang_kevlar import launch_router
 from sglang_kevlar.config import keys
+from sglang_kevlar.config.api_keys import KEY_ENVIRONMENTS
+from sglang_kevlar.config.plan import EXIT_CONFIG
 
 pytestmark = [
     pytest.mark.gate,
@@ -103,6 +107,7 @@ def test_the_token_mode_overlay_equals_the_charts_token_mode() -> None:
         ("groups.resources.requests.memory=1.5Gi,groups.resources.limits.memory=1600M", "exceeds its limit of 1600M"),
         ("frontend.resources.requests.memory=9GB", "9GB is not a quantity"),
         ("groups.podSpec.containers[0].name=groups", 'without an image. .* is named "group"'),
+        ("frontend.podSpec.containers[0].name=frontend,frontend.podSpec.containers[0].command=null", "entrypoint"),
         ("groups.maxUnavailable=0", "both 0"),
         ("groups.autoscaling.enabled=true", "Set monitoring.serviceMonitor.enabled"),
         ("groups.autoscaling.enabled=true,groups.autoscaling.minReplicas=9", "exceeds maxReplicas"),
@@ -131,7 +136,52 @@ def test_an_existing_secret_supplies_all_keys_and_none_is_optional(mode: str) ->
     sources = {variable["name"]: variable["valueFrom"].get("secretKeyRef") for variable in http["env"]}
     assert sources["SGLANG_KEVLAR_ADMIN_API_KEY"] == {"name": "keys", "key": "admin-key"}
     assert sources["SGLANG_KEVLAR_API_KEY"] == {"name": "keys", "key": "api-key"}
-    assert "--api-key=$(SGLANG_KEVLAR_API_KEY)" in http["args"]
+
+
+@pytest.mark.parametrize("mode", [AS_SERVER, f"{AS_ROUTER},router.workers.apiKey.name=own"], ids=["server", "router"])
+def test_keys_are_in_variables_that_we_read_and_on_no_command_line(mode: str) -> None:
+    for workload in objects(mode).values():
+        if workload["kind"] in ("StatefulSet", "Deployment"):
+            own = container(workload)
+            secrets = {variable["name"] for variable in own["env"] if "secretKeyRef" in variable.get("valueFrom", {})}
+            assert secrets and secrets <= {keys.ENVIRONMENT, *KEY_ENVIRONMENTS.values()}
+            assert secrets.isdisjoint(re.findall(r"\$\((\w+)\)", " ".join([*own["command"], *own["args"]])))
+
+
+def run_checked(settings: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Run the command of the pod that serves HTTP, which ``podSpec`` has replaced by one that prints its arguments."""
+    own = {name: {"podSpec": {"containers": [{"name": name, "command": ["echo"]}]}} for name in ("frontend", "router")}
+    found = objects(settings, values=REQUIRED | own)
+    http = container(found.get("StatefulSet/chat-frontend") or found["Deployment/chat-router"])
+    variables = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", **variables}
+    return subprocess.run([*http["command"], *http["args"]], env=variables, capture_output=True, text=True, timeout=120)
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_key"),
+    [
+        (AS_SERVER, True),
+        (AS_ROUTER, True),
+        (f"{AS_ROUTER},auth.requireApiKey=false,router.workers.apiKey.name=own", True),
+        (f"{AS_SERVER},auth.requireApiKey=false", False),
+    ],
+)
+def test_an_image_that_would_ignore_a_key_fails_and_says_why(settings: str, has_key: bool, tmp_path: Path) -> None:
+    for package in ("sglang_kevlar", "sglang_kevlar/config"):
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "__init__.py").touch()
+    old = run_checked(settings, PYTHONPATH=str(tmp_path))
+    if has_key:
+        assert (old.returncode, old.stdout) == (EXIT_CONFIG, "") and "Set image.tag" in old.stderr
+    else:
+        assert old.returncode == 0
+    current = run_checked(settings)
+    assert current.returncode == 0 and "--host=0.0.0.0" in current.stdout, current.stderr
+
+
+def test_an_empty_api_key_fails_and_says_why() -> None:
+    done = run_checked(AS_SERVER, SGLANG_KEVLAR_API_KEY="\n")
+    assert (done.returncode, done.stdout) == (EXIT_CONFIG, "") and "api-key is empty" in done.stderr
 
 
 @pytest.mark.parametrize(("gpus", "limit"), [("auto", "6"), ("8", "8"), ("0", None)])
@@ -275,7 +325,7 @@ def test_pod_options_reach_the_pod(part: str, workload: str) -> None:
     [
         ({"selector": {"a": "b", "c": "d"}}, "--selector a=b c=d"),
         ({"prefillSelector": {"a": "p"}, "decodeSelector": {"a": "d"}}, "--decode-selector=a=d --prefill-selector=a=p"),
-        ({"urls": ["http://a:1", "http://b:1"], "apiKey": {"name": "own"}}, "http://a:1 http://b:1 --worker-api-key="),
+        ({"urls": ["http://a:1", "http://b:1"], "apiKey": {"name": "own"}}, "http://a:1 http://b:1"),
     ],
 )
 def test_the_router_accepts_the_flags_for_each_source_of_workers(workers: Manifest, flags: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from sglang_cpu import torchvision_shim
 from sglang_kevlar import launch_router
 from sglang_kevlar.cluster.multinode import launch
 from sglang_kevlar.config import keys
+from sglang_kevlar.config.api_keys import KEY_ENVIRONMENTS
 from sglang_kevlar.runtime.launcher.main import STOP_TIMEOUT_S
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -163,6 +165,23 @@ def test_volumes_and_probes_are_defined(workload: Manifest) -> None:
     assert {volume["name"] for volume in pod["volumes"]} == set(mounts)
     assert mounts["shm"] == "/dev/shm", "the default is 64 MiB"
     assert "readinessProbe" in container(workload), "a rollout would take the next before this one serves"
+
+
+def containers_in(value: Any) -> Iterator[Manifest]:
+    if isinstance(value, dict):
+        yield from value.get("containers", ())
+        for each in value.values():
+            yield from containers_in(each)
+
+
+@pytest.mark.parametrize(
+    "name", ["frontends.yaml", "router/router.yaml", "several-nodes/leader-worker-set.yaml", "siblings/deployment.yaml"]
+)
+def test_a_pod_that_serves_http_does_not_start_without_an_admin_key(name: str) -> None:
+    (http,) = (each for found in yaml.safe_load_all((DIRECTORY / name).read_text()) for each in containers_in(found))
+    (key,) = (variable for variable in http["env"] if variable["name"] == KEY_ENVIRONMENTS["admin_api_key"])
+    assert not key["valueFrom"]["secretKeyRef"].get("optional")
+    assert not [argument for argument in http["args"] if "key" in argument.lower()]
 
 
 # ---- multi-node and router manifests

@@ -29,6 +29,8 @@ VALUES = Path(__file__).parent / "values"
 RELEASES = {"tiny": "server.yaml", "relay": "router.yaml"}
 #: the workers of the release `relay`
 SGLANG_SERVERS = MANIFESTS / "router/servers.yaml"
+#: the Secrets that the plain manifests need, and their entries
+SECRETS = {"kevlar-cluster": ("key", "admin-key"), "kevlar-router": ("admin-key",)}
 #: seconds for new pods to serve, on a busy machine
 ROLLOUT_TIMEOUT_S = 1200
 #: how long `kubectl rollout status` blocks between two checks for failed pods
@@ -64,8 +66,11 @@ class Deployed:
             self.kubectl(
                 "apply", "-f", "-", given=json.dumps({"apiVersion": "v1", "kind": kind, **named, "spec": spec})
             )
-        if not self.kubectl("get", "secret", "kevlar-cluster", quiet=True):
-            self.kubectl("create", "secret", "generic", "kevlar-cluster", f"--from-literal=key={keys.generate()}")
+        for name, entries in SECRETS.items():
+            if not self.kubectl("get", "secret", name, quiet=True):
+                data = {entry: keys.generate() for entry in entries}
+                secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data}
+                self.kubectl("create", "-f", "-", given=json.dumps(secret))
 
     def helm(self, *arguments: object) -> str:
         return run(*self._cluster.plane.client_line("helm"), *arguments)

@@ -93,9 +93,9 @@ spec:
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            # Without this key, any pod that reaches the port can add a worker, and so read all prompts.
+            # For admin routes, such as adding a worker. Without it, clients could abort requests and flush caches.
             - name: SGLANG_KEVLAR_ADMIN_API_KEY
-              valueFrom: {secretKeyRef: {name: kevlar-router, key: admin-key, optional: true}}
+              valueFrom: {secretKeyRef: {name: kevlar-router, key: admin-key}}
           ports:
             - {name: http, containerPort: 30000}
           # The probes ignore the workers: while none serves, requests wait in the router.

@@ -45,6 +45,8 @@ spec:
             env:
               - name: SGLANG_KEVLAR_CLUSTER_KEY
                 valueFrom: {secretKeyRef: {name: kevlar-cluster, key: key}}
+              - name: SGLANG_KEVLAR_ADMIN_API_KEY
+                valueFrom: {secretKeyRef: {name: kevlar-cluster, key: admin-key}}
             resources:
               requests: {cpu: "32", memory: 512Gi}
               limits: {memory: 512Gi, nvidia.com/gpu: "8"}

@@ -1,5 +1,6 @@
 # An ordinary Deployment of SGLang, whose pods cover for each other. To do the same with yours, copy the three parts
-# that are marked "siblings".
+# that are marked "siblings". To apply this file, first create an admin key:
+#   kubectl create secret generic kevlar-cluster --from-literal=admin-key="$(openssl rand -hex 32)"
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -26,6 +27,8 @@ spec:
             - --port=30000
           env:
             - {name: SGLANG_KEVLAR_SIBLINGS, value: "llm-siblings:30000"}  # siblings
+            - name: SGLANG_KEVLAR_ADMIN_API_KEY
+              valueFrom: {secretKeyRef: {name: kevlar-cluster, key: admin-key}}
             # With a cluster key, pods prove who they are and replicate their KV to each other.
             # - name: SGLANG_KEVLAR_CLUSTER_KEY
             #   valueFrom: {secretKeyRef: {name: kevlar-cluster, key: key}}

@@ -105,6 +105,8 @@ def _pods_of(workload: dict[str, Any]) -> Iterator[Pod]:
             else:
                 variables[variable["name"]] = fields[source["fieldRef"]["fieldPath"]] if source else variable["value"]
         command = [*container["command"], *container["args"]]
+        if command[1] == "-c":  # the chart's check of the image, which then runs the rest
+            command = command[3:]
         yield Pod(name, command, "nvidia.com/gpu" in container["resources"]["limits"], variables)
 
 

@@ -138,16 +138,12 @@ frontends run. Overlays of the plain manifests patch only the frontends, so thei
             # A connection cannot move to another pod, so its response has to finish here.
             - --drain-timeout={{ int (last .).drainTimeoutSeconds }}
             - --enable-metrics
-            {{- if (first .).Values.auth.requireApiKey }}
-            - --api-key=$(SGLANG_KEVLAR_API_KEY)
-            {{- end }}
             {{- include "kevlar.append" (list (last .).extraArgs 12) }}
 {{- end }}
 
 {{- define "kevlar.adminKeyEnv" }}
             - name: SGLANG_KEVLAR_ADMIN_API_KEY
-              valueFrom: {secretKeyRef: {name: {{ include "kevlar.secretName" . }}, key: admin-key
-                {{- if .Values.plainManifests }}, optional: true{{ end }}}}
+              valueFrom: {secretKeyRef: {name: {{ include "kevlar.secretName" . }}, key: admin-key}}
 {{- end }}
 
 {{/* (root, pod) */}}

@@ -88,6 +88,20 @@ A default yields to a given value: a request is lowered to a given limit, and a 
 {{- end }}
 {{- end }}
 
+{{/*
+(root, "frontend" or "router", the container that serves HTTP): makes an image fail that would ignore its API keys.
+The check is part of the command, so that it also covers a command or an image from `podSpec` or `kubectl set image`.
+*/}}
+{{- define "kevlar.checkKeys" -}}
+{{- $root := first . }}{{ $part := index . 1 }}{{ $container := last . }}
+{{- if or $root.Values.auth.requireApiKey $root.Values.router.workers.apiKey.name }}
+  {{- if not $container.command }}
+    {{- fail (printf "%s.podSpec must not remove the command, which checks that the image reads its keys. Set it to the image's entrypoint" $part) }}
+  {{- end }}
+  {{- $_ := set $container "command" (concat (list "python" "-c" ($root.Files.Get "files/check-keys.py")) $container.command) }}
+{{- end }}
+{{- end }}
+
 {{/* (root, "frontend", "groups" or "router", a pod's spec): applies that part's `podSpec`, and checks the result. */}}
 {{- define "kevlar.finishSpec" -}}
 {{- $values := (first .).Values }}{{ $part := index . 1 }}{{ $spec := last . }}
@@ -97,6 +111,7 @@ A default yields to a given value: a request is lowered to a given limit, and a 
   {{- $_ := merge $security (dict "fsGroup" $security.runAsUser "fsGroupChangePolicy" "OnRootMismatch") }}
 {{- end }}
 {{- include "kevlar.patch" (list $spec (deepCopy ((get $values $part | default dict).podSpec | default dict))) }}
+{{- if ne $part "groups" }}{{ include "kevlar.checkKeys" (list (first .) $part (first $spec.containers)) }}{{ end }}
 {{- /* The node's own resolver does not know the Services. */}}
 {{- if $spec.hostNetwork }}{{ $_ := merge $spec (dict "dnsPolicy" "ClusterFirstWithHostNet") }}{{ end }}
 {{- include "kevlar.reconcileSecurity" ($spec.securityContext | default dict) }}

@@ -75,7 +75,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: SGLANG_KEVLAR_CLUSTER_KEY
               valueFrom: {secretKeyRef: {name: {{ include "kevlar.secretName" . }}, key: key}}
-            # Without this key, any pod that reaches the port can drain and restart groups.
+            # For admin routes, such as drains. Without it, clients could abort requests and flush caches.
             {{- include "kevlar.adminKeyEnv" . }}
             {{- include "kevlar.env" (list . $pod) }}
           ports:

@@ -88,17 +88,14 @@ spec:
             - --service-discovery-port={{ $workers.port }}
             - --service-discovery-namespace={{ $workers.namespace | default "$(NAMESPACE)" }}
             {{- end }}
-            {{- if $workers.apiKey.name }}
-            - --worker-api-key=$(WORKER_API_KEY)
-            {{- end }}
             {{- include "kevlar.httpArgs" (list . $pod) }}
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            # Without this key, any pod that reaches the port can add a worker, and so read all prompts.
+            # For admin routes, such as adding a worker. Without it, clients could abort requests and flush caches.
             {{- include "kevlar.adminKeyEnv" . }}
             {{- if $workers.apiKey.name }}
-            - name: WORKER_API_KEY
+            - name: SGLANG_KEVLAR_WORKER_API_KEY
               valueFrom: {secretKeyRef: {{ toJson $workers.apiKey }}}
             {{- end }}
             {{- include "kevlar.env" (list . $pod) }}
