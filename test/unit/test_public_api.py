@@ -118,7 +118,7 @@ def keys_written_by(*modules: str) -> set[str]:
 
 def test_each_place_of_a_listed_json_field_has_a_test_below() -> None:
     places = {where[0] for _, where, _ in table("JSON fields")}
-    assert places == {"error", "weight_version", "meta_info", "meta_info.kevlar"}
+    assert places == {"error", "weight_version", "kevlar", "meta_info", "meta_info.kevlar"}
 
 
 def test_an_error_has_exactly_the_listed_fields() -> None:
@@ -133,8 +133,12 @@ def test_each_listed_field_of_a_weight_version_takes_effect() -> None:
     assert constraint == VersionConstraint(least="3", exact="3", wait=3.0)
 
 
+def test_the_page_lists_exactly_the_marks() -> None:
+    assert fields_in("kevlar") == set(get_args(Mark))
+
+
 def test_the_listed_fields_of_meta_info_are_written() -> None:
-    assert fields_in("meta_info.kevlar") <= {*get_args(Mark), *keys_written_by("server/output_mixin.py")}
+    assert fields_in("meta_info.kevlar") <= keys_written_by("server/output_mixin.py")
     written = keys_written_by("server/output_mixin.py", "weights/version_gate.py")
     assert fields_in("meta_info") <= {*written, "weight_versions"}  # SGLang writes that one
 
