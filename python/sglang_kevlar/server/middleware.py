@@ -33,7 +33,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
-from sglang_kevlar.server import client_errors, response_marks
+from sglang_kevlar.server import background_marks, client_errors, response_marks
 from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.error_formats import (
     EXPOSED_HEADERS,
@@ -91,6 +91,7 @@ class OutcomeMiddleware:
         # For a resumable stream, `streams.resumable.run` has already set the outcome.
         outcome = scope.setdefault(SCOPE_KEY, RequestOutcome())
         outcome.headers = scope["headers"]
+        outcome.marks = background_marks.recall(scope.get("path", "")) or outcome.marks
         # With this version Starlette leaves disconnect detection to this class. Its own costs 0.2 ms.
         scope["asgi"] = {**scope.get("asgi", {}), "spec_version": "2.4"}
         response = _GuardedResponse(scope, outcome, receive, send)
@@ -187,6 +188,7 @@ class _GuardedResponse:
             self._complete = not message.get("more_body", False)
             if self._complete:
                 self.stop_listening()
+                background_marks.remember(self._scope.get("path", ""), message.get("body", b""), outcome.marks)
             if outcome.kept is not None:
                 # Noted now, because the message may be sent after further outputs have come.
                 message[OFFSET_KEY] = outcome.kept.offset

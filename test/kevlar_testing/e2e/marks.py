@@ -11,6 +11,7 @@ import httpx
 import openai
 
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.waiting import eventually
 
 TOKENS = 12
 MESSAGES: Any = [{"role": "user", "content": "Hello"}]
@@ -20,6 +21,14 @@ def check_each_api_has_the_mark(server: Server, kind: str) -> None:
     """The server marks all responses now."""
     found = {name: kind in marks for name, marks in (*_of_sdks(server.url), *_of_plain_http(server.url))}
     assert found == dict.fromkeys(found, True)
+
+
+def marks_of_a_background_response(server: Server) -> dict[str, str]:
+    with openai.OpenAI(base_url=f"{server.url}/v1", api_key="none", max_retries=0) as client:
+        model = client.models.list().data[0].id
+        created = client.responses.create(model=model, input="Hello", max_output_tokens=TOKENS, background=True)
+        eventually(lambda: client.responses.retrieve(created.id).status not in ("queued", "in_progress"), 120)
+        return getattr(client.responses.retrieve(created.id), "kevlar", {})
 
 
 def _of_sdks(url: str) -> Iterator[tuple[str, dict[str, Any]]]:
