@@ -29,10 +29,11 @@ from kevlar_testing.e2e.corruption import (
     zero_shared_weights,
 )
 from kevlar_testing.e2e.joined import Cluster
-from kevlar_testing.e2e.marks import check_each_api_has_the_mark
+from kevlar_testing.e2e.marks import check_each_api_has_the_mark, marks_of_a_background_response
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import tokens, wait_linked
 from kevlar_testing.plugins import lockstep
+from kevlar_testing.release_lines import IS_0_5
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.chaos.protocol import CorruptKVCommand, CorruptWeightsCommand
 from sglang_kevlar.integrity.candidates import CACHED_PROBE_TOKENS
@@ -111,6 +112,7 @@ def test_a_long_context_is_recomputed_in_pieces_that_build_on_each_other(models:
 def two_groups(models: Path, tmp_path_factory):
     flags = ["--allow-chaos", "--enable-metrics", "--log-requests", "--chunked-prefill-size", "128"]
     flags += ["--enable-lora", "--lora-paths", f"adapter={models / 'lora'}", "--max-lora-rank", "16"]
+    flags += [] if IS_0_5 else ["--enable-response-store"]
     with Server(models / "llama-f32", tmp_path_factory.mktemp("audits") / "log", *flags) as server:
         yield server
 
@@ -180,32 +182,41 @@ def test_a_flush_is_never_refused_because_of_a_probe(two_groups: Server) -> None
     assert any(row.get("reason", "").startswith("the probe was aborted") for row in rows.result()), rows.result()
 
 
-def test_damaged_weights_are_reported_and_a_restart_repairs_them(two_groups: Server) -> None:
+def test_a_replica_with_damaged_weights_is_marked_while_it_is_the_last_and_else_restarted(two_groups: Server) -> None:
     server, earlier = two_groups, len(findings(two_groups))
     flush(server)
     expected = baselines(server)
     assert all(row["result"] == "healthy" for row in audit(server) if row["kind"] == "known_answer")
     epoch = server.group(1)["epoch"]
     discards = server.log.read_text().count("Discarded the KV cache")
+    assert ctl(server, "drain", "0").returncode == 0
     inject(server, 1, CorruptWeightsCommand())
-    server.wait(lambda _: any(row["result"] == "corrupt" for row in audit(server)), "a wrong answer")
-    eventually(lambda: server.log.read_text().count("Discarded the KV cache") > discards, 60)
 
+    def has_discarded(_: object) -> bool:
+        audit(server)
+        return server.log.read_text().count("Discarded the KV cache") > discards
+
+    server.wait(has_discarded, "a finding")
     result = ctl(server, "audit")
     assert result.returncode == 5 and "corrupt" in result.stdout, result
     [finding] = findings(server)[earlier:]
     assert (finding["group"], finding["kind"], finding["state"]) == (1, "known_answer", "reported")
     assert (server.group(1)["state"], server.group(1)["epoch"]) == ("ready", epoch)
-    assert ctl(server, "drain", "0").returncode == 0
     marked = ask(server, 0)
     assert marked.meta_info["cached_tokens"] == 0
     assert server.log.read_text().count("Discarded the KV cache") == discards + 1
     assert "wrong answer" in marked.meta_info["kevlar"]["corruption"] and not is_healthy(marked, expected)
     check_each_api_has_the_mark(server, "corruption")
+    assert "corruption" in marks_of_a_background_response(server)
 
-    assert ctl(server, "undrain", "0").returncode == ctl(server, "restart", "1").returncode == 0
+    assert ctl(server, "undrain", "0").returncode == 0
+    audit(server)
+    eventually(lambda: "Worker group 1 leaves service" in server.log.read_text(), 60)
+    with ThreadPoolExecutor(4) as pool:
+        responses = list(pool.map(lambda number: ask(server, number), range(24)))
+    assert all(is_healthy(each, expected) and "kevlar" not in each.meta_info for each in responses)
     [finding] = wait_repaired(server, earlier)
-    assert marked.rid in finding["rids"]
+    assert marked.rid in finding["rids"] and server.group(1)["epoch"] == epoch + 1
     assert ctl(server, "drain", "0").returncode == 0
     assert all(is_healthy(each, expected) and "kevlar" not in each.meta_info for each in baselines(server))
     assert ctl(server, "undrain", "0").returncode == 0
@@ -213,7 +224,7 @@ def test_damaged_weights_are_reported_and_a_restart_repairs_them(two_groups: Ser
 
 @pytest.mark.slow
 def test_a_drain_a_finding_and_the_known_answer_outlive_the_frontend(models: Path, tmp_path: Path) -> None:
-    with Server(models / "llama-f32", tmp_path / "log", "--allow-chaos") as server:
+    with Server(models / "llama-f32", tmp_path / "log", "--allow-chaos", "--on-corruption", "report") as server:
         expected = baselines(server)
         audit(server)
         inject(server, 1, CorruptWeightsCommand())

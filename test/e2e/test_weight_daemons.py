@@ -108,7 +108,7 @@ def test_weights_stay_those_of_the_daemons_until_an_operator_restarts(model: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("on_corruption", ["discard", "restart"])
+@pytest.mark.parametrize("on_corruption", ["report", "restart"])
 def test_weights_that_an_audit_finds_corrupt_do_not_outlive_their_ranks(model: Path, on_corruption: str) -> None:
     with launch(model, "--allow-chaos", "--on-corruption", on_corruption, "--disable-features", "reset") as server:
         world = World(server)
@@ -116,7 +116,7 @@ def test_weights_that_an_audit_finds_corrupt_do_not_outlive_their_ranks(model: P
         corruption.audit(server)
         corruption.inject(server, 0, CorruptWeightsCommand())
         eventually(lambda: any(row["result"] == "corrupt" for row in corruption.audit(server)), START_TIMEOUT)
-        if on_corruption == "discard":
+        if on_corruption == "report":
             CASES[0].run(server.url)  # the rank has got the finding before this request
             server.kill(0)
         world.wait_epoch(0, epoch)

@@ -20,11 +20,12 @@ from sglang_kevlar.integrity.known_answer import KnownAnswer
 from sglang_kevlar.integrity.kv_audit import KvAudit, Verdict
 from sglang_kevlar.integrity.memory import AuditMemory, Model
 from sglang_kevlar.integrity.probe import Ask, InconclusiveError, Probe
-from sglang_kevlar.integrity.repair import Repairs, WrongAnswer
+from sglang_kevlar.integrity.repair import Repairs
 from sglang_kevlar.integrity.report import Finding, IntegrityReport, Json
-from sglang_kevlar.integrity.scores import HealthyLevel, Scores, difference
+from sglang_kevlar.integrity.scores import GROSS_DIFFERENCE, HealthyLevel, Scores, difference
 from sglang_kevlar.integrity.sglang_probes import SglangProbes
 from sglang_kevlar.integrity.traffic import Traffic
+from sglang_kevlar.integrity.wrong_answers import WrongAnswer
 from sglang_kevlar.server.failover import SglangFailover
 
 logger = logging.getLogger(__name__)
@@ -89,10 +90,9 @@ class Auditor:
         self._kv_level, self._answer_level = HealthyLevel(floor), HealthyLevel(floor)
         self._memory, remembered = memory, memory.load()
         self._known: OrderedDict[Model, KnownAnswer] = OrderedDict(remembered.known_answers)
+        self._wrong = repairs.wrong_answers
         repairs.inherit(remembered.findings)
         self._schedules: dict[int, _Schedule] = {}
-        #: when each group last gave the known answer, in any epoch
-        self._right_at: dict[int, float] = {}
         #: held while all groups are asked because one has given a wrong answer
         self._asking_all = asyncio.Lock()
         self._calibrating = asyncio.Lock()
@@ -101,15 +101,18 @@ class Auditor:
 
     async def run(self) -> None:
         """Start the rounds that are due, until cancelled."""
+        self._wrong.follow_inherited()
         async with asyncio.TaskGroup() as rounds:
             while True:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 self._remember()
                 now = clock.monotonic()
-                for schedule in self._current_schedules(now):
+                schedules = self._current_schedules(now)
+                self._mark_disputes()
+                for schedule in schedules:
                     if is_idle := self._is_idle(schedule.channel.group):
                         schedule.idle_at = now
-                    if not (is_idle or now - schedule.idle_at >= MAX_BUSY_S or schedule.answered_at is None):
+                    if not (is_idle or now - schedule.idle_at >= MAX_BUSY_S or self._is_urgent(schedule)):
                         continue
                     if now >= schedule.next_round_at and not schedule.lock.locked() and self._may_begin(schedule):
                         schedule.next_round_at = now + ROUND_INTERVAL_S
@@ -144,8 +147,20 @@ class Auditor:
                 self._schedules[group] = schedule
         return list(self._schedules.values())
 
+    def _mark_disputes(self) -> None:
+        disputed: set[int] = set()
+        for model, known in self._known.items():
+            if known.dissenters:
+                groups = {group for group, schedule in self._schedules.items() if schedule.model == model}
+                if not groups.isdisjoint(known.dissenters):
+                    disputed |= groups & known.disputants
+        self._wrong.set_disputed(disputed)
+
+    def _is_urgent(self, schedule: _Schedule) -> bool:
+        """The known answer is short. An epoch's first, and that of a failing group, do not wait for a lighter load."""
+        return schedule.answered_at is None or self._wrong.is_wrong(schedule.channel.group)
+
     def _may_begin(self, schedule: _Schedule) -> bool:
-        """An epoch's first known answer is short, and is asked for even if the group always has a queue."""
         lifecycle = schedule.channel.lifecycle
         # A KV audit needs the known answer too, to tell corrupt KV from corrupt weights.
         if (
@@ -154,7 +169,7 @@ class Auditor:
             or "known-answer-audit" in lifecycle.features_off
         ):
             return False
-        return schedule.answered_at is None or self._is_spare(schedule)
+        return self._is_urgent(schedule) or self._is_spare(schedule)
 
     def _is_idle(self, group: int) -> bool:
         load = self._failover.groups.router.groups.get(group)
@@ -177,7 +192,7 @@ class Auditor:
         traffic = self._traffic.of(group)
         try:
             async with schedule.lock:
-                if schedule.answered_at is None or self._repairs.is_wrong(group):
+                if schedule.answered_at is None or self._wrong.is_wrong(group):
                     await self._ask_known_answer(schedule, None)
                 elif now - schedule.answered_at >= KNOWN_ANSWER_INTERVAL_S:
                     cost = self._failover.plan.attn_dp_size * (len(self._prompt) + known_answer.DECODE_STEPS)
@@ -214,7 +229,7 @@ class Auditor:
         group = schedule.channel.group
         if not schedule.channel.lifecycle.features_off.isdisjoint(("kv-audit", "known-answer-audit")):
             return False
-        return not (self._traffic.of(group).has_stale_kv or self._repairs.is_wrong(group) or self._repairs.discards)
+        return not (self._traffic.of(group).has_stale_kv or self._wrong.is_wrong(group) or self._repairs.discards)
 
     def _asker(self, schedule: _Schedule, account: Account | None) -> Ask:
         """For the probes of one audit. ``account`` pays for them."""
@@ -273,7 +288,7 @@ class Auditor:
     async def _confirm(self, schedule: _Schedule, audit: KvAudit) -> Verdict:
         """KV differs from a recomputation also when the weights have gone bad since, so those are tested first."""
         await self._ask_known_answer(schedule, None)
-        if self._repairs.is_wrong(schedule.channel.group):
+        if self._wrong.is_wrong(schedule.channel.group):
             raise InconclusiveError("the group gives a wrong answer even without cached KV")
         return await self._calibrated(schedule, await audit.confirm(), self._kv_level)
 
@@ -312,8 +327,8 @@ class Auditor:
             return row
         async with self._asking_all:
             # Groups may share their weights. A repair would cure the others too, and hide that they were wrong.
-            others = [] if self._repairs.is_wrong(group) else [*self._schedules.values()]
-            answers = await asyncio.gather(*(self._answer_of(each, None) for each in others if each is not schedule))
+            others = [each for peer, each in self._schedules.items() if self._wrong.needs_answer_of(peer, group)]
+            answers = await asyncio.gather(*(self._answer_of(each, None) for each in others))
             for each in filter(None, (wrong, *(other for _, other in answers))):
                 self._repairs.on_wrong_answer(each)
         return row
@@ -324,28 +339,32 @@ class Auditor:
             known, verdict, answer = await self._compare_answers(schedule, self._asker(schedule, account))
         except InconclusiveError as error:
             schedule.inconclusive_answers += 1
-            if schedule.inconclusive_answers >= MAX_INCONCLUSIVE_ANSWERS and not self._repairs.is_wrong(group):
+            if schedule.inconclusive_answers >= MAX_INCONCLUSIVE_ANSWERS and not self._wrong.is_wrong(group):
                 schedule.answered_at = began
             return self._report.inconclusive(group, "known_answer", str(error)), None
         schedule.answered_at = began
-        if verdict.is_corrupt and known.proves_wrong(group):
-            wrong = WrongAnswer(channel, verdict, self._right_at.get(group, 0.0))
+        if verdict.is_corrupt and (known.proves_wrong(group) or self._wrong.is_wrong(group)):
+            wrong = WrongAnswer(group, channel.epoch, verdict, began, is_gross=verdict.difference > GROSS_DIFFERENCE)
             return self._report.audited(group, "known_answer", verdict), wrong
         if verdict.is_corrupt:
             is_news, outvoted = group not in known.dissenters, known.witnesses
             if not known.dissent(group, answer, verdict.threshold):
                 if is_news:
                     advice = "Only one other group has answered, and that one may be the wrong one. Restart both"
-                    self._report.found(Finding(group, "known_answer", verdict), advice)
+                    self._report.found(Finding(group, "known_answer", verdict, is_disputed=True), advice)
+                    self._mark_disputes()
                 return self._report.audited(group, "known_answer", verdict), None
             for other in filter(None, map(self._schedules.get, outvoted)):
                 other.answered_at = None
             verdict = Verdict(0.0, verdict.threshold)
         known.witnesses.add(group)
         known.dissenters.pop(group, None)
-        self._right_at[group] = began
-        self._repairs.on_right_answer(channel)
+        self._wrong.on_right_answer(group, channel.epoch, began)
         return self._report.audited(group, "known_answer", verdict), None
+
+    def _has_sound_peer(self, schedule: _Schedule) -> bool:
+        peers = (group for group, each in self._schedules.items() if each.model == schedule.model)
+        return not all(map(self._wrong.is_wrong, peers))
 
     async def _compare_answers(self, schedule: _Schedule, ask: Ask) -> tuple[KnownAnswer, Verdict, Scores]:
         """The known answer, the verdict, and the group's answer. Each attention DP rank has its own copy of most
@@ -359,6 +378,8 @@ class Auditor:
 
         is_first = schedule.model not in self._known
         if is_first:
+            if self._wrong.is_wrong(schedule.channel.group) and self._has_sound_peer(schedule):
+                raise InconclusiveError("a failing group does not set the known answer of new weights")
             if not (first := await ask_rank(0)).is_finite:
                 raise InconclusiveError("the weights give NaN logits")
             self._known.setdefault(schedule.model, KnownAnswer(first, {schedule.channel.group}))

@@ -43,6 +43,11 @@ class KnownAnswer:
         self.scores, self.witnesses, self.dissenters = answer, agreeing | {group}, {}
         return True
 
+    @property
+    def disputants(self) -> set[int]:
+        """The groups that may be wrong, as long as there are `dissenters`."""
+        return {*self.dissenters, *(self.witnesses if len(self.witnesses) < 2 else ())}
+
     def is_in_doubt_without(self, group: int) -> bool:
         """Whether others contradict the answer, and only this group vouches for it."""
         return bool(self.dissenters) and self.witnesses <= {group}

@@ -1,4 +1,4 @@
-"""Keeps known answers and open findings in the run directory, so that they outlive a frontend."""
+"""Keeps known answers, open findings and restarts in the run directory, so that they outlive a frontend."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import msgspec
 
-from sglang_kevlar.config.files import write_atomically
+from sglang_kevlar.config.files import read_json_if_exists, write_atomically
 from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.integrity.known_answer import KnownAnswer
@@ -29,6 +29,7 @@ class AuditMemory:
     def __init__(self, path: str, local_groups: int) -> None:
         """``local_groups``: how many groups keep their ids. The next frontend numbers remote groups anew."""
         self._path, self._local_groups = path, local_groups
+        self._restarts_path = f"{path}.restarts"
         self._saved = b""
 
     def load(self) -> Remembered:
@@ -48,6 +49,16 @@ class AuditMemory:
                 write_atomically(self._path, content)
             except OSError as error:
                 logger.warning("Known answers will end with this frontend, because they cannot be saved: %s", error)
+
+    def load_restarts(self) -> dict[str, float]:
+        """When audits last restarted each group, by `KnownGroup.key`. Monotonic times hold for all of a host."""
+        return read_json_if_exists(self._restarts_path, dict[str, float]) or {}
+
+    def save_restarts(self, restarted_at: dict[str, float]) -> None:
+        try:
+            write_atomically(self._restarts_path, msgspec.json.encode(restarted_at))
+        except OSError as error:
+            logger.warning("The next frontend will not know of an audit's restart, which cannot be saved: %s", error)
 
     def _without_remote_ids(self, known: KnownAnswer) -> KnownAnswer:
         """A remote witness still counts, under a number that no group has."""

@@ -39,10 +39,16 @@ class Finding:
     found_at: float = field(default_factory=lambda: clock.monotonic())
     #: ids of this frontend's requests that may have got wrong tokens, in order
     rids: dict[str, None] = field(default_factory=dict)
+    #: whether the group only contradicts one other, which may be the wrong one
+    is_disputed: bool = False
 
     @property
     def is_open(self) -> bool:
         return self.state != "repaired"
+
+    @property
+    def is_proven_wrong_answer(self) -> bool:
+        return self.kind == "known_answer" and not self.is_disputed
 
     @property
     def description(self) -> str:

@@ -19,6 +19,7 @@ from sglang_kevlar.integrity.scores import floor_for
 from sglang_kevlar.integrity.service import IntegrityService
 from sglang_kevlar.integrity.sglang_probes import SglangProbes
 from sglang_kevlar.integrity.traffic import Traffic
+from sglang_kevlar.integrity.wrong_answers import mark_group
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import http_api, kv_api
@@ -32,7 +33,10 @@ class IntegrityPlugin(ServerPlugin):
     service: IntegrityService
 
     def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
-        self._sends_probes = False
+        #: None unless this frontend sends probes to worker groups
+        self._repairs: Repairs | None = None
+        #: None unless worker groups are audited
+        self._traffic: Traffic | None = None
         self._is_first = paths.frontend == 0
         self._memory = AuditMemory(paths.audits, plan.kevlar.worker_groups)
         self._audits_groups = plan.kevlar.audit_share > 0 and not plan.kevlar.only_routes
@@ -51,13 +55,13 @@ class IntegrityPlugin(ServerPlugin):
         self._traffic = Traffic(failover, frontend.control.may_have_stale_kv())
         failover.hooks.append(self._traffic)
         if self._is_first:
-            self._sends_probes = True
             # Without the memory saver, a release leaves the weights in place.
             discards = manager.server_args.enable_memory_saver and not manager.server_args.enable_weights_cpu_backup
             failover.hooks.append(SglangProbes(failover, frontend.control, bool(discards)))
-            repairs = Repairs(failover, manager, self.service.report, self._name_in_all_frontends)
+            report, why_restart_harms = self.service.report, frontend.control.why_restart_harms
+            self._repairs = Repairs(failover, manager, report, self.name_requests, self._memory, why_restart_harms)
             floor = floor_for(manager.model_config.dtype)
-            auditor = Auditor(failover, self.service.report, repairs, floor, self._prompt(), self._memory)
+            auditor = Auditor(failover, report, self._repairs, floor, self._prompt(), self._memory)
             self.service.audits.append(auditor)
 
     def _prompt(self) -> array[int]:
@@ -68,25 +72,32 @@ class IntegrityPlugin(ServerPlugin):
         return array("q", (token % config.vocab_size for token in tokens[:length]))
 
     async def name_affected_requests(self, group: int, since: float, first_block: int | None, warning: str) -> None:
-        log_affected(group, *self._traffic.affected(group, since, first_block, warning))
+        self._name_own_requests(group, since, first_block, warning)
 
-    async def _name_in_all_frontends(
-        self, group: int, since: float, first_block: int | None, warning: str
-    ) -> list[str]:
+    def _name_own_requests(self, group: int, since: float, first_block: int | None, warning: str) -> list[str]:
+        if self._traffic is None:
+            mark_group(self._failover, group, warning)
+            return []
         rids, is_complete = self._traffic.affected(group, since, first_block, warning)
         log_affected(group, rids, is_complete)
+        return rids
+
+    async def name_requests(self, group: int, since: float, first_block: int | None, warning: str) -> list[str]:
+        """See `wrong_answers.NameRequests`."""
+        rids = self._name_own_requests(group, since, first_block, warning)
         if self._manager.others is not None:
             await self._manager.others.too("name_affected_requests", group, since, first_block, warning)
         return rids
 
     async def start(self) -> None:
-        if self._sends_probes and self._manager.others is not None:
-            self._failover.spawn(self._end_earlier_warnings())
+        if self._is_first and self.service.audits and self._manager.others is not None:
+            self._failover.spawn(self._renew_warnings())
 
-    async def _end_earlier_warnings(self) -> None:
-        """The other frontends may still mark responses for a finding of this frontend's predecessor."""
+    async def _renew_warnings(self) -> None:
+        """The other frontends may still mark responses for a finding that has ended with this one's predecessor."""
         for group in self._failover.worker_groups.ids():
-            await self._manager.others.too("name_affected_requests", group, clock.monotonic(), None, "")
+            warning = "" if self._repairs is None else self._repairs.wrong_answers.warning_for(group)
+            await self._manager.others.too("name_affected_requests", group, clock.monotonic(), None, warning)
 
     def add_routes(self, app: FastAPI) -> None:
         self.service.add_routes(app, http_api.add_admin_route)

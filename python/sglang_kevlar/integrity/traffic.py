@@ -28,6 +28,7 @@ from sglang_kevlar.integrity.candidates import (
     Context,
     has_collapsed,
 )
+from sglang_kevlar.integrity.wrong_answers import mark_group
 from sglang_kevlar.observability.events import RID_CHARS
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
@@ -73,8 +74,6 @@ class Traffic(RequestHooks):
         self._visits: WeakKeyDictionary[InFlight, _Visits] = WeakKeyDictionary()
         self._history: deque[_Finished] = deque(maxlen=HISTORY_REQUESTS)
         self._last_update_flushed = not may_have_stale_kv
-        #: for each group with an unrepaired finding: the warning for the requests that it gets
-        self._warnings: dict[int, str] = {}
 
     def of(self, group: int) -> GroupTraffic:
         if group not in self._groups:
@@ -90,8 +89,6 @@ class Traffic(RequestHooks):
             return
         visits = self._visits.setdefault(request, _Visits())
         visits.groups, visits.awaits_first_output = (*visits.groups, attempt.group), True
-        if warning := self._warnings.get(attempt.group):
-            self._failover.journal.add_mark(request.entry, "corruption", warning)
 
     def on_outputs(self, batch: Any, rows: Mapping[int, InFlight]) -> None:
         for row, request in rows.items():
@@ -170,9 +167,11 @@ class Traffic(RequestHooks):
         def is_affected(groups: tuple[int, ...], block: int | None) -> bool:
             return group in groups or (block is not None and block == first_block)
 
-        if not (warning or self._warnings.get(group)):
+        known = self._failover.worker_groups.known(group)
+        was_marked = known is not None and "corruption" in known.marks
+        if not (warning or was_marked):
             return [], True
-        self._warnings[group] = warning
+        mark_group(self._failover, group, warning)
         history = self._history
         rids = [each.rid for each in history if each.at >= since and is_affected(each.groups, each.first_block)]
         for request in self._failover.dispatcher.in_flight.values():

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class ScriptedProbes(SglangProbes):
-    """A group with corrupt weights gives other scores."""
+    """A group with corrupt weights gives other scores. All scores differ a little by rounding."""
 
     def __init__(self, world: ControllersWorld) -> None:
         super().__init__(world.actor, SimpleNamespace(is_idle=lambda: True, paused=False), False)
@@ -38,7 +38,13 @@ class ScriptedProbes(SglangProbes):
         if channel.lifecycle.is_over:
             raise InconclusiveError("the group was lost")
         scored = len(probe.context.tokens) - probe.scored_after - 1
-        return Scores([-9.0 if self._world.corrupt_for[channel.group] else -1.0] * scored, (), probe.scored_after)
+        logprob = -9.0 if self._world.corrupt_for[channel.group] else -1.0
+        prompt = [logprob + self._rounding() for _ in range(scored)]
+        output = [(7, logprob + self._rounding()) for _ in range(probe.decode_steps)]
+        return Scores(prompt, output, probe.scored_after)
+
+    def _rounding(self) -> float:
+        return self._world.random.gauss(0, self._world.rounding) if self._world.rounding else 0.0
 
 
 class Controllers(AdminMixin):
@@ -55,7 +61,7 @@ class Controllers(AdminMixin):
         self.board, self._traffic = switches._board, Traffic(failover, False)
         failover.hooks += [self.saved_drains, self._traffic, ScriptedProbes(world)]
         self.report, memory = IntegrityReport(NoMetrics()), AuditMemory(paths.audits, len(world.known))
-        repairs = Repairs(failover, self, self.report, self._name_requests)
+        repairs = Repairs(failover, self, self.report, self._name_requests, memory, lambda: world.restart_would_lose)
         self.auditor = Auditor(failover, self.report, repairs, FLOAT32_FLOOR, array("q", range(40)), memory)
         failover.spawn(self.auditor.run())
 

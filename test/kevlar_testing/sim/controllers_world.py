@@ -12,6 +12,7 @@ import random
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Coroutine
+from itertools import pairwise
 from typing import Any
 from unittest.mock import patch
 
@@ -32,7 +33,7 @@ from sglang_kevlar.core.group_messages import BATCH_RULES, HAD_CRASHED, HARDWARE
 from sglang_kevlar.core.heartbeat import Observation
 from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership
 from sglang_kevlar.core.weights_name import AT_START
-from sglang_kevlar.integrity.repair import MAX_RESTARTS
+from sglang_kevlar.integrity.standing import DAY_S
 
 HANG_TIMEOUT_S, HOLD_TIMEOUT_S = 6.0, 30.0
 #: the feature that some episodes break
@@ -75,6 +76,15 @@ class ControllersWorld(World):
         self.restart_s: Callable[[], float] = lambda: self.random.choice([0.3, 2, 8])
         #: through how many more starts each group's weights are corrupt, and when each last gave a client a token
         self.corrupt_for, self.served_at = [0] * len(self.known), [0.0] * len(self.known)
+        #: when each group last gave a client a token without the mark for corruption
+        self.unmarked_at = [0.0] * len(self.known)
+        #: the standard deviation of the logprobs of a healthy probe
+        self.rounding = 0.0
+        #: what a restart would lose, as `ControlRequests.why_restart_harms` says it
+        self.restart_would_lose = ""
+        #: when audits have restarted each group, and whether that lost something
+        self.audit_restarts: list[list[float]] = [[] for _ in self.known]
+        self.has_lost_in_restart = False
 
     def _start_frontend(self, loop: VirtualLoop, args: KevlarArgs) -> None:
         super().__init__(loop, args)
@@ -118,6 +128,9 @@ class ControllersWorld(World):
                 self.loop.call_later(down_s, self.start, event.group)
 
     def kill(self, group: int, epoch: int, cause: str, planned: bool = False) -> None:
+        if planned:  # the simulated operator calls `end` itself
+            self.audit_restarts[group].append(self.loop.now)
+            self.has_lost_in_restart |= bool(self.restart_would_lose)
         self.end(group, "operator" if planned else "unfit", cause)
 
     def start(self, group: int) -> None:
@@ -167,6 +180,12 @@ class ControllersWorld(World):
 
     # ---- the clients' side ---------------------------------------------------------------------------------------
 
+    async def deliver(self, batch: Any) -> None:
+        for entry in filter(None, map(self.actor.journal.get, batch.rids)):
+            if entry.attempt is not None and "corruption" not in entry.marks:
+                self.unmarked_at[entry.attempt.group] = self.loop.now
+        await super().deliver(batch)
+
     def ask(self, tokens: int, poison: Poison | None = None) -> str:
         self.submitted += 1
         rid, prompt = f"r{self.submitted}", PROMPT
@@ -215,6 +234,15 @@ class ControllersWorld(World):
 
     def all_serve(self) -> bool:
         return all(known.lifecycle.serves for known in self.known)
+
+    def out_of_service(self) -> list[int]:
+        """The groups that audits have drained."""
+        return [known.id for known in self.known if "audit" in known.drains]
+
+    def check_audit_restarts(self) -> None:
+        assert not self.has_lost_in_restart, "an audit's restart has lost a trainer's work"
+        for times in self.audit_restarts:
+            assert all(b - a >= DAY_S for a, b in pairwise(times)), f"audits restart a replica in a loop: {times}"
 
     def check_features_are_on(self) -> None:
         off = [feature for switches in self.switches for feature, switch in switches.items() if switch.is_off]
@@ -381,31 +409,113 @@ async def feature_episode(w: ControllersWorld, beside: int) -> None:
     await w.settle()
 
 
-async def corruption_episode(w: ControllersWorld, beside: int) -> None:
-    """A group's weights go bad, and the frontend may crash at any time of the repair."""
+async def corrupt(w: ControllersWorld, groups: list[int], starts: int, beside: int) -> float:
+    """The weights of these groups go bad, until they have started so often. Returns when an audit has found that."""
     await w.controllers.auditor.audit_now()
     await w.streams(min(beside, 8))
-    w.corrupt_for[group := w.random.randrange(len(w.known))] = w.random.randint(1, MAX_RESTARTS)
+    for group in groups:
+        w.corrupt_for[group] = starts
     if w.random.random() < 0.3:
         await w.crash_frontend()
     await w.controllers.auditor.audit_now()
     await asyncio.sleep(0.01)
-    found_at, operator = w.loop.now, asyncio.ensure_future(w.maybe_drain())
-    while w.corrupt_for[group]:
+    return w.loop.now
+
+
+async def cure(w: ControllersWorld, found_at: float) -> None:
+    """The operator replaces what is still broken, and the findings end."""
+    for group in [group for group, starts in enumerate(w.corrupt_for) if starts]:
+        assert w.unmarked_at[group] <= found_at, "a replica that is known to be corrupt serves without a mark"
+        await w.until(lambda group=group: w.known[group].lifecycle.is_up_to_date, "the replica is back", 30)
+        w.corrupt_for[group] = 1
+        w.end(group, "operator")
+    await w.settle()
+    findings = w.controllers.report.findings
+    await w.until(lambda: not any(finding.is_open for finding in findings), "the finding is settled", 30)
+    w.check_audit_restarts()
+
+
+async def corruption_episode(w: ControllersWorld, beside: int) -> None:
+    """A group's weights go bad, a restart may not help, and the frontend may crash at any time of the repair."""
+    group = w.random.randrange(len(w.known))
+    w.restart_would_lose = w.random.choice(["", "", "", "its ranks are in a trainer's process group"])
+    may_restart = not (w.restart_would_lose or w.audit_restarts[group])
+    found_at = await corrupt(w, [group], w.random.choice([1, 1, 3]), beside)
+    operator = asyncio.ensure_future(w.maybe_drain())
+    while w.corrupt_for[group] and w.loop.now < found_at + 40:
         assert w.served_at[group] <= found_at, "a replica that is known to be corrupt serves"
-        assert w.loop.now < found_at + 200, "the corrupt replica is never repaired"
-        if w.random.random() < 0.15:
+        if w.random.random() < 0.05:
             await w.crash_frontend()
         w.ask(5), w.ask(5)
         await asyncio.sleep(0.7)
     await operator
+    assert w.audit_restarts[group] or not may_restart, "the corrupt replica is never restarted"
+    await cure(w, found_at)
+    w.restart_would_lose = ""
+
+
+async def last_replica_episode(w: ControllersWorld, beside: int) -> None:
+    """Audits keep a group out of service, and then all others crash and take long to return."""
+    group, usual_restart_s = w.random.randrange(len(w.known)), w.restart_s
+    found_at = await corrupt(w, [group], 9, beside)
+    await asyncio.sleep(30)
+    assert w.out_of_service() == [group], "a replica that is known to be corrupt serves"
+    w.restart_s = lambda: 25
+    for other in set(range(len(w.known))) - {group}:
+        w.end(other, "exit")
+    w.restart_s = usual_restart_s
+    rid = w.ask(5)
+    await w.until(lambda: rid in w.text, "the last replica serves", 15)
+    await w.until(lambda: w.out_of_service() == [group], "it leaves again when another has passed", 60)
+    await cure(w, found_at)
+
+
+async def common_corruption_episode(w: ControllersWorld, beside: int) -> None:
+    """Most groups fail their audits, as they would with a wrong threshold."""
+    groups = w.random.sample(range(len(w.known)), w.random.randint(2, len(w.known)))
+    passing, restarts = len(w.known) - len(groups), sum(map(len, w.audit_restarts))
+    found_at = await corrupt(w, groups, 9, beside)
+    for _ in range(30):
+        assert len(w.out_of_service()) <= passing, "audits have taken out more replicas than pass"
+        w.ask(5), w.ask(5)
+        await asyncio.sleep(0.7)
+    assert sum(map(len, w.audit_restarts)) - restarts <= passing, "audits have restarted more replicas than pass"
+    await cure(w, found_at)
+
+
+async def false_findings_episode(w: ControllersWorld, beside: int) -> None:
+    """For half an hour, a group fails an audit now and then, although its responses are right."""
+    await w.controllers.auditor.audit_now()
+    for _ in range(20):
+        await w.streams(beside)
+        w.corrupt_for[0] = 9
+        await w.controllers.auditor.audit_now()
+        await asyncio.sleep(2)
+        w.corrupt_for[0] = 0
+        await asyncio.sleep(90)
+    await w.until(w.all_serve, "the replica returns", 600)
     await w.settle()
-    findings = w.controllers.report.findings
-    await w.until(lambda: not any(finding.is_open for finding in findings), "the finding is settled", 30)
+    w.check_audit_restarts()
+    assert len(w.discards) <= 10, f"false findings discard the KV in a loop: {len(w.discards)} times"
+
+
+async def quiet_hour(w: ControllersWorld, rounding: float) -> None:
+    """Nothing fails, but no two probes get the same scores."""
+    w.rounding = rounding
+    for _ in range(60):
+        await w.streams(2, 5, 10)
+        await w.controllers.auditor.audit_now()
+        assert not w.controllers.report.findings, "rounding is taken for corruption"
+        await asyncio.sleep(60)
+    await w.settle()
+    assert w.controllers.report.status()["audits"]["healthy"] >= 60 * len(w.known)
+    assert [known.epoch for known in w.known] == [1] * len(w.known) and not w.discards
 
 
 EPISODES = {
     corruption_episode: 2,
+    last_replica_episode: 0.5,
+    common_corruption_episode: 0.5,
     poison_episode: 10,
     outage_episode: 4,
     crash_episode: 3,
@@ -421,6 +531,7 @@ def play_controllers(
     groups: int,
     seed: int = 0,
     hold_timeout_s: float = HOLD_TIMEOUT_S,
+    **flags: Any,
 ) -> None:
     async def main(w: ControllersWorld) -> None:
         w.random, w.is_external = random.Random(seed), seed % 4 == 3
@@ -430,9 +541,7 @@ def play_controllers(
         with w._run_dir:
             await script(w)
 
-    args = KevlarArgs(
-        worker_groups=groups, hang_timeout=HANG_TIMEOUT_S, hold_timeout=hold_timeout_s, on_corruption="restart"
-    )
+    args = KevlarArgs(worker_groups=groups, hang_timeout=HANG_TIMEOUT_S, hold_timeout=hold_timeout_s, **flags)
     with patch.dict(os.environ):
         os.environ.pop(NO_SLOW_DETECTION_ENVIRONMENT, None)
         play(main, args, ControllersWorld)

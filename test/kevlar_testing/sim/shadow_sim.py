@@ -195,7 +195,12 @@ class ShadowWorld:
                 group=group,
                 epoch=rank.epoch,
                 place=self.place(group),
-                lifecycle=SimpleNamespace(exact_weights=weights, features_off=frozenset(), reduced_layout=None),
+                lifecycle=SimpleNamespace(
+                    exact_weights=weights,
+                    features_off=frozenset(),
+                    reduced_layout=None,
+                    known=SimpleNamespace(marks={}),
+                ),
                 assigns_shadow=lambda: True,
             )
             for group, rank in self.ranks.items()

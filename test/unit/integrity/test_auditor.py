@@ -61,7 +61,7 @@ class Audits:
         failover.hooks += [self.traffic, self.probes]
         self.report = IntegrityReport(NoMetrics())
         memory = AuditMemory(f"{directory}/audits", local_groups=1)
-        repairs = Repairs(failover, None, self.report, self._name_requests)
+        repairs = Repairs(failover, None, self.report, self._name_requests, memory, lambda: "")
         self.auditor = Auditor(failover, self.report, repairs, FLOAT32_FLOOR, array("q", range(40)), memory)
 
     async def _name_requests(self, *arguments) -> list[str]:

@@ -1,141 +1,202 @@
-"""What follows a finding, for each value of --on-corruption, and when restarts do not help."""
+"""What follows a finding, for each value of --on-corruption. test/sim/test_controllers_sim.py mixes in other faults."""
 
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
+from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
-from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
-from sglang_kevlar.config.plan import KevlarArgs
+from kevlar_testing.sim.controllers_world import ControllersWorld, play_controllers
+
+# isort: split
 from sglang_kevlar.core.feature_switches import DISTRUSTED
-from sglang_kevlar.core.kv_discards import KvDiscards
+from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.integrity.kv_audit import Verdict
-from sglang_kevlar.integrity.repair import MAX_RESTARTS, Repairs, WrongAnswer
-from sglang_kevlar.integrity.report import Finding, IntegrityReport
-from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.integrity.repair import Repairs
+from sglang_kevlar.integrity.standing import DAY_S, FAILURES_TO_LEAVE, PASSES_TO_RETURN, Standing, may_restart
+from sglang_kevlar.integrity.wrong_answers import PEER_GRACE_S, WrongAnswer
 
-CORRUPT = Verdict(1.0, 0.15, True)
+CORRUPT = Verdict(0.5, 0.15, True)
+#: long enough for a restart, and for the audits that follow it
+REPAIR_S = 30.0
 
 
-class World:
-    """Stands for the frontend of `Repairs`, and records what is done to group 0."""
+def repairs_of(w: ControllersWorld) -> Repairs:
+    return w.controllers.auditor._repairs
 
-    def __init__(self, mode: str, others_serve: bool = True, discard_problem: str | None = None) -> None:
-        self.done: list[str] = []
-        self.warning = ""
-        self.drains = {"operator": 0.0}
-        self._discard_problem = discard_problem
-        self._tasks: list[asyncio.Task] = []
-        self.report = IntegrityReport(NoMetrics())
-        #: group 0, if a test has put it here, and what it was sent
-        self.channels: dict[int, SimpleNamespace] = {}
-        self.sent: list = []
-        router = SimpleNamespace(any_serves=lambda: others_serve)
-        failover = SimpleNamespace(
-            plan=SimpleNamespace(kevlar=KevlarArgs(on_corruption=mode)),
-            groups=SimpleNamespace(
-                router=router, channels=self.channels, send=lambda _, order: self.sent.append(order)
-            ),
-            spawn=self._spawn,
-            discards=KvDiscards(self._discard, self._spawn, NoMetrics()),
-        )
-        self.repairs = Repairs(failover, self, self.report, self._name_requests)
 
-    def _spawn(self, coroutine) -> None:
-        self._tasks.append(asyncio.create_task(coroutine))
+def states(w: ControllersWorld) -> list[str]:
+    return [finding.state for finding in w.controllers.report.findings]
 
-    async def _discard(self) -> str | None:
-        self.done.append("discard")
-        return self._discard_problem
 
-    async def _name_requests(self, group, since, first_block, warning) -> list[str]:
-        self.warning = warning
-        return ["a"]
+def marked(w: ControllersWorld) -> list[int]:
+    return [known.id for known in w.known if "corruption" in known.marks]
 
-    async def restart_group(self, group, owner) -> None:
-        self.done.append("restart")
 
-    async def drain_group(self, group, grace, owner) -> None:
-        self.done.append("drain")
-        self.drains[owner] = grace
-
-    async def undrain_group(self, group, owner) -> None:
-        self.done.append("undrain")
-        self.drains.pop(owner, None)
-
-    async def settle(self) -> str:
-        """Returns the state of the only finding."""
-        for _ in range(20):
-            await asyncio.sleep(0)
-        assert not [task.exception() for task in self._tasks if task.done() and task.exception()]
-        [finding] = self.report.findings
-        return finding.state
-
-    async def answer(self, is_right: bool) -> str:
-        """A new epoch of the group answers."""
-        channel = SimpleNamespace(group=0, lifecycle=SimpleNamespace(known=SimpleNamespace(drains=self.drains)))
-        if is_right:
-            self.repairs.on_right_answer(channel)
-        else:
-            self.repairs.on_wrong_answer(WrongAnswer(channel, CORRUPT, 0.0))
-        return await self.settle()
+async def corrupt_first_group(w: ControllersWorld, starts: int) -> None:
+    await w.controllers.auditor.audit_now()
+    w.corrupt_for[0] = starts
+    await w.controllers.auditor.audit_now()
+    await asyncio.sleep(REPAIR_S)
 
 
 @pytest.mark.parametrize(
-    ("mode", "problem", "done", "state"),
+    ("mode", "problem", "discards", "state"),
+    [("report", None, 0, "reported"), ("restart", None, 1, "repaired"), ("restart", "it is busy", 1, "repair failed")],
+)
+def test_corrupt_kv_is_discarded_unless_only_reports_are_wanted(mode, problem, discards, state):
+    async def script(w: ControllersWorld) -> None:
+        async def discard() -> str | None:
+            await w.discard_kv()
+            return problem
+
+        w.actor.discards._discard = discard
+        repairs_of(w).on_corrupt_kv(0, CORRUPT, 0.0, None)
+        await asyncio.sleep(1)
+        assert (states(w), len(w.discards), marked(w), repairs_of(w).discards) == ([state], discards, [], 0)
+
+    play_controllers(script, 1, on_corruption=mode)
+
+
+@pytest.mark.parametrize(
+    ("flags", "groups", "starts", "restarts", "out", "state"),
     [
-        ("report", None, [], "reported"),
-        ("discard", None, ["discard"], "repaired"),
-        ("discard", "a group is busy", ["discard"], "repair failed"),
+        pytest.param({}, 2, 1, 1, [], "repaired", id="a restart helps"),
+        pytest.param({}, 2, 9, 1, [0], "repair failed", id="a restart does not help"),
+        pytest.param({}, 1, 1, 0, [], "reported", id="the last replica"),
+        pytest.param({"on_corruption": "report"}, 2, 1, 0, [], "reported", id="report"),
+        pytest.param({"on_corruption": "restart"}, 1, 1, 1, [], "repaired", id="restart the last replica"),
+        pytest.param({"on_corruption": "restart"}, 1, 9, 1, [], "repair failed", id="restart it in vain"),
     ],
 )
-async def test_corrupt_kv_is_discarded_unless_only_reports_are_wanted(mode, problem, done, state):
-    world = World(mode, discard_problem=problem)
-    world.repairs.on_corrupt_kv(0, CORRUPT, 0.0, None)
-    assert (await world.settle(), world.done, world.warning, world.repairs.discards) == (state, done, "", 0)
+def test_what_follows_a_wrong_answer(flags, groups, starts, restarts, out, state):
+    async def script(w: ControllersWorld) -> None:
+        await corrupt_first_group(w, starts)
+        assert (len(w.audit_restarts[0]), w.out_of_service(), states(w)) == (restarts, out, [state])
+        assert marked(w) == ([] if state == "repaired" else [0])
+        assert bool(w.discards) == (flags != {"on_corruption": "report"})
 
-
-async def test_a_wrong_group_keeps_serving_by_default_and_its_requests_are_marked():
-    world = World("discard")
-    assert [await world.answer(False), await world.answer(False)] == ["reported"] * 2
-    assert world.done == ["discard"] and "wrong answer" in world.warning
-    assert (await world.answer(True), world.done, world.warning) == ("repaired", ["discard"] * 2, "")
-
-
-@pytest.mark.parametrize(("others_serve", "is_undrained"), [(True, False), (False, True)])
-async def test_after_the_last_restart_only_the_last_group_serves_again(others_serve, is_undrained):
-    world = World("restart", others_serve)
-    states = [await world.answer(False) for _ in range(10 * MAX_RESTARTS)]
-    assert states[MAX_RESTARTS - 1 : MAX_RESTARTS + 1] == ["repairing", "repair failed"]
-    assert world.done.count("restart") == MAX_RESTARTS
-    assert ("undrain" in world.done) is is_undrained and world.warning
-
-    assert await world.answer(True) == "repaired"
-    assert world.done[-2:] == ["discard", "undrain"] and not world.repairs.is_wrong(0)
-    assert [*world.drains] == ["operator"]
-
-
-@pytest.mark.parametrize("answers", [[True], [False, True]])
-async def test_the_repair_of_an_earlier_frontend_is_finished(answers):
-    world = World("restart")
-    world.drains["audit"] = 0.0
-    world.repairs.inherit([Finding(0, "known_answer", CORRUPT, "repairing")])
-    assert await world.settle() == "reported"
-    assert [await world.answer(is_right) for is_right in answers] == ["repairing", "repaired"][-len(answers) :]
-    assert world.done[-2:] == ["discard", "undrain"] and [*world.drains] == ["operator"]
+    play_controllers(script, groups, **flags)
 
 
 @pytest.mark.parametrize(
-    ("knows_reset", "off", "is_told"), [(True, (), True), (True, ("reset",), False), (False, (), False)]
+    ("failures", "is_uncertain", "leaves"),
+    [(FAILURES_TO_LEAVE - 1, False, False), (FAILURES_TO_LEAVE, False, True), (FAILURES_TO_LEAVE, True, False)],
 )
-def test_a_finding_rules_out_the_reset_of_a_group_that_could_have_one(knows_reset, off, is_told) -> None:
-    async def script() -> None:
-        world = World("report")
-        lifecycle = SimpleNamespace(knows_reset=knows_reset, features_off=off, has_weight_daemons=False)
-        world.channels[0] = SimpleNamespace(lifecycle=lifecycle)
-        await world.answer(is_right=False)
-        assert [order.switches for order in world.sent] == [{"reset": DISTRUSTED}] * is_told
+def test_a_small_difference_takes_a_group_out_only_when_it_has_repeated(failures, is_uncertain, leaves):
+    async def script(w: ControllersWorld) -> None:
+        began = asyncio.get_running_loop().time()
+        await w.controllers.auditor.audit_now()
+        for _ in range(failures):
+            repairs_of(w).on_wrong_answer(WrongAnswer(0, 1, replace(CORRUPT, is_uncertain=is_uncertain), began))
+        await asyncio.sleep(0.01)
+        assert (w.out_of_service(), marked(w)) == ([0] * leaves, [] if is_uncertain else [0])
+        await asyncio.sleep(REPAIR_S)
+        assert states(w) == ["repaired"] and bool(w.audit_restarts[0]) == leaves
+        assert bool(w.discards) != is_uncertain
 
-    asyncio.run(script())
+    play_controllers(script, 2)
+
+
+def test_only_the_first_of_many_passing_failures_discards_kv():
+    async def script(w: ControllersWorld) -> None:
+        for _ in range(10):
+            repairs_of(w).on_wrong_answer(WrongAnswer(0, 1, CORRUPT, 0.0))
+            await asyncio.sleep(REPAIR_S)
+        assert states(w) == ["repaired"] * 10 and len(w.discards) == 2
+
+    play_controllers(script, 2)
+
+
+def test_a_failing_group_replicates_no_kv_to_its_peer_until_it_has_recovered():
+    async def script(w: ControllersWorld) -> None:
+        assert w.actor.groups.shadow_holder(0) == 1
+        await corrupt_first_group(w, 1)
+        assert w.actor.groups.shadow_holder(0) is None
+        w.end(0, "operator")
+        await asyncio.sleep(REPAIR_S)
+        assert w.actor.groups.shadow_holder(0) == 1
+
+    play_controllers(script, 2, on_corruption="report")
+
+
+def test_the_processes_that_kept_failing_return_only_after_several_passes():
+    same, restarted = Standing(PASSES_TO_RETURN), Standing(PASSES_TO_RETURN)
+    for each, epoch in ((same, 1), (restarted, 2)):
+        each.fail(1, is_gross=True, is_uncertain=False)
+        each.succeed(epoch)
+    assert restarted.has_recovered and not same.has_recovered
+    for _ in range(PASSES_TO_RETURN - 1):
+        same.succeed(1)
+    assert same.has_recovered
+
+
+def test_a_group_may_be_restarted_again_after_a_day():
+    assert not may_restart(5.0, 4.0 + DAY_S) and may_restart(5.0, 5.0 + DAY_S)
+
+
+def test_an_operator_can_readmit_a_failing_group_and_its_responses_stay_marked():
+    async def script(w: ControllersWorld) -> None:
+        await corrupt_first_group(w, 9)
+        await w.controllers.undrain_group(0, "audit")
+        await asyncio.sleep(REPAIR_S)
+        assert w.all_serve() and marked(w) == [0]
+
+    play_controllers(script, 2)
+
+
+def test_an_operators_drain_outlasts_the_repair():
+    async def script(w: ControllersWorld) -> None:
+        await w.controllers.drain_group(0, 0.0)
+        await corrupt_first_group(w, 1)
+        assert states(w) == ["repaired"] and [*w.known[0].drains] == ["operator"]
+
+    play_controllers(script, 2)
+
+
+def test_a_failing_group_stays_out_through_a_short_outage_of_its_peer():
+    async def script(w: ControllersWorld) -> None:
+        await corrupt_first_group(w, 9)
+        w.restart_s = lambda: PEER_GRACE_S / 2
+        w.end(1, "exit")
+        w.ask(5)
+        await asyncio.sleep(2 * PEER_GRACE_S)
+        assert w.served_at[1] and not w.served_at[0]
+
+    play_controllers(script, 2)
+
+
+def test_a_failing_group_does_not_become_right_by_answering_first_after_a_weight_update():
+    async def script(w: ControllersWorld) -> None:
+        await corrupt_first_group(w, 9)
+        for known in w.known:
+            known.lifecycle.weights = WeightsName("updated")
+        await asyncio.sleep(3 * REPAIR_S)
+        assert (w.out_of_service(), marked(w), len(states(w))) == ([0], [0], 1)
+
+    play_controllers(script, 2)
+
+
+def test_two_groups_that_contradict_each_other_both_serve_with_marks_until_they_agree():
+    async def script(w: ControllersWorld) -> None:
+        w.corrupt_for[1] = 1
+        await asyncio.sleep(REPAIR_S)
+        assert w.all_serve() and marked(w) == [0, 1] and not any(w.audit_restarts)
+        w.end(1, "operator")
+        await asyncio.sleep(REPAIR_S)
+        assert marked(w) == []
+
+    play_controllers(script, 2)
+
+
+@pytest.mark.parametrize(("off", "is_told"), [(frozenset(), True), (frozenset({"reset"}), False)])
+def test_a_finding_rules_out_the_reset_of_a_group_that_could_have_one(off, is_told) -> None:
+    async def script(w: ControllersWorld) -> None:
+        w.known[0].lifecycle.knows_reset, w.known[0].lifecycle.features_off = True, off
+        with patch.object(w.actor.groups, "send") as send:
+            repairs_of(w).on_wrong_answer(WrongAnswer(0, 1, CORRUPT, 0.0))
+        assert [call.args[1].switches for call in send.call_args_list] == [{"reset": DISTRUSTED}] * is_told
+
+    play_controllers(script, 1, on_corruption="report")

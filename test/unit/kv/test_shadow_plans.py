@@ -22,7 +22,9 @@ ACTIVE = 3
 
 
 def lifecycle_with(weights: str) -> Any:
-    return SimpleNamespace(exact_weights=weights, features_off=frozenset(), reduced_layout=None)
+    return SimpleNamespace(
+        exact_weights=weights, features_off=frozenset(), reduced_layout=None, known=SimpleNamespace(marks={})
+    )
 
 
 @dataclass(frozen=True)

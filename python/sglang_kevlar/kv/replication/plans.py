@@ -66,6 +66,7 @@ class ShadowPlans:
             )
             for group, channel in up.items()
             if channel.lifecycle.features_off.isdisjoint(("kv-replication", "kv-promotion"))
+            if "corruption" not in channel.lifecycle.known.marks  # a partner would serve from its KV, unmarked
         }
         self.targets = partners(places, draining, self.targets)
         holders = {group: up[target] for group, target in self.targets.items()}
