@@ -45,7 +45,7 @@ Seconds = Annotated[float, Meta(ge=0, le=3600)]
 Payload = Annotated[bytes, Meta(max_length=MAX_PAYLOAD_BYTES)]
 
 
-class Identity(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Identity(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     #: Peer frontends also join each other with this protocol; their `OutputsMessage` and `RequestsMessage` carry
     #: `streams.peers.protocol`. In a multi-node group, every other node joins the first; their `RequestsMessage`
     #: carries `cluster.multinode.protocol`.
@@ -58,6 +58,8 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     instance: Name
     #: The URL at which a frontend serves HTTP to its peers. Empty for groups.
     url: Text = ""
+    #: The SHA-256 of the TLS certificate at ``url``. Empty without TLS, and if the certificate may be renewed.
+    certificate: Annotated[bytes, Meta(max_length=32)] = b""
 
 
 class HangState(msgspec.Struct, frozen=True, kw_only=True):

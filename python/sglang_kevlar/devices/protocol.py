@@ -1,8 +1,7 @@
 """What the device agent of each host (`devices.agent`) and the frontend's `DevicePool` tell each other.
 
 Reports and orders are complete, and do not build on earlier ones, so either side may restart at any time. They travel
-as JSON: through files on the frontend's host, and in a `DevicesMessage` from other hosts. Unknown fields are ignored,
-so a new field with a default needs no new protocol version.
+as JSON: through files on the frontend's host, and in a `DevicesMessage` from other hosts.
 
 A *host* is one launch. It has a *slot* for each of its supervisors; a launch that joins a frontend has one. A replica's
 *home* is the devices that its flags name.

@@ -166,7 +166,7 @@ class Cluster:
     async def lose(self, name: str) -> Node:
         node = self.nodes.pop(name)
         await node.dies()
-        await eventually(lambda: all(name not in each.records.urls for each in self.nodes.values()))
+        await eventually(lambda: all(name not in each.records.identities for each in self.nodes.values()))
         return node
 
     def post(

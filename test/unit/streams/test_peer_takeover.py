@@ -386,7 +386,8 @@ def test_unreachable_peer_gives_a_retryable_503():
     async def script(c: Cluster) -> None:
         say(c, "a", "one", None)
         await c.answer("a")
-        c["b"].records.urls["a"] = "http://127.0.0.1:1"
+        peers = c["b"].records.identities
+        peers["a"] = msgspec.structs.replace(peers["a"], url="http://127.0.0.1:1")
         answer = await c.answer("b")
         assert answer.status_code == 503 and "is unreachable" in answer.text and answer.headers["retry-after"] == "1"
 
@@ -411,9 +412,9 @@ async def test_peer_certificate_may_be_issued_for_another_name(tmp_path: Path):
     scope = {"method": "GET", "raw_path": b"/", "headers": []}
     forwarder = forward.Forwarder("b")
     async with await asyncio.start_server(answer, "127.0.0.1", port, ssl=secure):
-        assert (await forwarder.ask(identity.url, scope, b"")).status == 204
+        assert (await forwarder.ask(identity.url, scope, b"", certificate=identity.certificate)).status == 204
         with pytest.raises(forward.UnreachableError):
-            await forwarder.ask(f"{identity.url[:-64]}{'0' * 64}", scope, b"")
+            await forwarder.ask(identity.url, scope, b"", certificate=bytes(32))
         await forwarder.close()
 
 

@@ -50,16 +50,21 @@ class Forwarder:
         self._sessions: dict[str, aiohttp.ClientSession] = {}
 
     async def ask(
-        self, url: str, scope: Scope, body: bytes | AsyncIterable[bytes], gone: asyncio.Future[None] | None = None
+        self,
+        url: str,
+        scope: Scope,
+        body: bytes | AsyncIterable[bytes],
+        gone: asyncio.Future[None] | None = None,
+        certificate: bytes = b"",
     ) -> aiohttp.ClientResponse:
         """Send the request to the frontend at ``url``, which may be ``unix:PATH``.
 
-        A ``#`` fragment in ``url`` pins the SHA-256 of that frontend's certificate. The host name cannot be verified
+        ``certificate`` pins the SHA-256 of that frontend's certificate. The host name cannot be verified
         instead, because the certificate is issued for the name that clients use.
 
         ``gone`` is done when that frontend is lost. Raises UnreachableError.
         """
-        request = asyncio.ensure_future(self._ask(url, scope, body))
+        request = asyncio.ensure_future(self._ask(url, scope, body, certificate))
         try:
             await asyncio.wait((request, gone) if gone else (request,), return_when=asyncio.FIRST_COMPLETED)
             if request.done():
@@ -81,8 +86,9 @@ class Forwarder:
             self._sessions[socket] = session
         return session
 
-    async def _ask(self, url: str, scope: Scope, body: bytes | AsyncIterable[bytes]) -> aiohttp.ClientResponse:
-        url, _, digest = url.partition("#")
+    async def _ask(
+        self, url: str, scope: Scope, body: bytes | AsyncIterable[bytes], certificate: bytes
+    ) -> aiohttp.ClientResponse:
         socket = url.removeprefix(UNIX) if url.startswith(UNIX) else ""
         query = scope.get("query_string", b"").decode("latin-1")
         host = "http://frontend" if socket else url
@@ -99,7 +105,7 @@ class Forwarder:
                 data=body,
                 headers=[*headers, *self._extra_headers],
                 allow_redirects=False,
-                ssl=aiohttp.Fingerprint(bytes.fromhex(digest)) if digest else True,
+                ssl=aiohttp.Fingerprint(certificate) if certificate else True,
             )
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
             raise UnreachableError(str(error)) from error

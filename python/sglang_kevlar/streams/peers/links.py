@@ -200,7 +200,7 @@ class PeerLinks:
             self._joined(peer)
 
     def _joined(self, peer: Identity) -> None:
-        logger.info("Connected to frontend %s (%s)", peer.name, peer.url.partition("#")[0])
+        logger.info("Connected to frontend %s (%s)", peer.name, peer.url)
         self._handler.joined(peer)
 
     def _arrived(self, name: str, payload: bytes) -> None:

@@ -76,8 +76,8 @@ class PeerRecords:
         self._replication = Replication()
         self._memory = memory
         self._retention = retention
-        #: The HTTP address of each connected peer, by name, in the form that `Forwarder.ask` takes.
-        self.urls: dict[str, str] = {}
+        #: The connected peers, by name.
+        self.identities: dict[str, protocol.Identity] = {}
         #: One future per connected peer, done when its session ends.
         self._leaving: dict[str, asyncio.Future[None]] = {}
         self._records: dict[Name, RunRecord] = {}
@@ -134,7 +134,7 @@ class PeerRecords:
             {
                 "name": name,
                 "state": "current" if name in current else "joining",
-                "url": self.urls[name].partition("#")[0],
+                "url": self.identities[name].url,
             }
             for name in self.directory.peers
         ]
@@ -170,7 +170,7 @@ class PeerRecords:
         """A session has begun. Messages sent from now on arrive in order, or else the session ends."""
         name = peer.name
         adopted = self.directory.joined(name, peer.instance, clock.monotonic())
-        self.urls[name] = peer.url
+        self.identities[name] = peer
         self._received[name] = 0
         self._outboxes[name] = []
         self._leaving[name] = asyncio.get_running_loop().create_future()
@@ -180,7 +180,7 @@ class PeerRecords:
         self.adopt(adopted)
 
     def left(self, name: str) -> None:
-        del self._outboxes[name], self._received[name], self.urls[name]
+        del self._outboxes[name], self._received[name], self.identities[name]
         self._leaving.pop(name).set_result(None)
         self._replication.left(name)
         self._wake()

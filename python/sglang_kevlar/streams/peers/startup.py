@@ -50,23 +50,23 @@ def identity_of(plan: LaunchPlan, server_args: Any) -> Identity | None:
         logger.warning("--host %s: frontends on other hosts cannot forward requests to this frontend", plan.host)
     certificate = server_args.ssl_certfile
     url = f"{'https' if certificate else 'http'}://{join_address(host, plan.port)}"
-    if certificate and not server_args.enable_ssl_refresh:  # a renewed certificate has another digest
-        url += f"#{_digest_of(certificate)}"
+    is_pinned = certificate and not server_args.enable_ssl_refresh  # a renewed certificate has another digest
     return Identity(
         kind="frontend",
         name=args.frontend_name,
         host=args.host_label or hosts.label(),
         instance=secrets.token_hex(4),
         url=url,
+        certificate=_digest_of(certificate) if is_pinned else b"",
     )
 
 
-def _digest_of(certificate: str) -> str:
+def _digest_of(certificate: str) -> bytes:
     """The SHA-256 of the first certificate in a PEM file, which is the server's own."""
     with open(certificate, encoding="utf-8") as file:
         _, begin, rest = file.read().partition(ssl.PEM_HEADER)
     own = begin + rest.partition(ssl.PEM_FOOTER)[0] + ssl.PEM_FOOTER
-    return hashlib.sha256(ssl.PEM_cert_to_DER_cert(own)).hexdigest()
+    return hashlib.sha256(ssl.PEM_cert_to_DER_cert(own)).digest()
 
 
 def start_on_shared_port(plan: LaunchPlan, paths: Paths, runs: ResumableStreams, app: Any) -> PeerTakeover:

@@ -195,11 +195,11 @@ class PeerTakeover:
         """
         refused: Refusal | None = None
         for name in names:
-            url = self.records.urls.get(name)
-            if url is None:
+            peer = self.records.identities.get(name)
+            if peer is None:
                 raise UnreachableError(f"frontend {name} has just disconnected")
             gone = self.records.leaving(name)
-            response = await self._forwarder.ask(url, scope, body, gone)
+            response = await self._forwarder.ask(peer.url, scope, body, gone, peer.certificate)
             if response.status in CANNOT_RESUME_STATUSES:
                 refusal = response.status, await message_of(response)
                 refused = refusal if refused is None or refusal[0] == STATUS_UNSURE else refused
