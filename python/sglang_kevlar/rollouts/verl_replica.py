@@ -19,6 +19,7 @@ import aiohttp
 import ray
 
 from sglang_kevlar.config import cli as config
+from sglang_kevlar.config.addresses import join_address
 from sglang_kevlar.rollouts.engine_over_http import EngineOverHttp
 from sglang_kevlar.runtime import launch_secret
 from sglang_kevlar.runtime.launcher import embedded
@@ -61,9 +62,8 @@ class KevlarHttpServer(SGLangHttpServer):
 
     async def launch_server(self, master_address: str | None = None, master_port: int | None = None) -> None:
         flags = await self._flags()
-        host = f"[{self._server_address}]" if ":" in self._server_address else self._server_address
         self._server_port, _ = get_free_port(self._server_address)
-        url = f"http://{host}:{self._server_port}"
+        url = f"http://{join_address(self._server_address, self._server_port)}"
         address = {"host": self._server_address, "port": self._server_port}
         await _start(config.engine_flags({**flags, **address}), url)
         self.tokenizer_manager = EngineOverHttp(url, self._note_version)

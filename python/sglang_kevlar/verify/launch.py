@@ -15,15 +15,14 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, Self
-from urllib.request import ProxyHandler, Request, build_opener
+from urllib.request import Request
 
 import psutil
 
 from sglang_kevlar.runtime import launch_secret
+from sglang_kevlar.runtime.processes.port_probe import open_url
 
 START_TIMEOUT = 300.0
-#: ignores $http_proxy, because the servers listen on loopback
-_open_directly = build_opener(ProxyHandler({})).open
 #: What identifies each process of a server on its command line.
 ROLES = {
     "frontend": "sglang_kevlar.entrypoints.frontend",
@@ -143,13 +142,13 @@ class Server(Launch):
 
     def get(self, path: str, timeout: float = 10.0) -> bytes:
         """Raises OSError unless the status is 200."""
-        with _open_directly(self.url + path, timeout=timeout) as response:
+        with open_url(self.url + path, timeout, by_proxy=False) as response:
             return response.read()
 
     def post(self, path: str, timeout: float = 30.0) -> bytes:
         """Call a route as the server's admin."""
         request = Request(self.url + path, headers=launch_secret.headers_for(self.url), method="POST")
-        with _open_directly(request, timeout=timeout) as response:
+        with open_url(request, timeout, by_proxy=False) as response:
             return response.read()
 
     def status(self) -> dict[str, Any]:

@@ -65,7 +65,8 @@ class _Handler(urllib.request.HTTPHandler):
 
 class _SecureHandler(urllib.request.HTTPSHandler):
     def __init__(self, context: ssl.SSLContext | None) -> None:
-        super().__init__(context=context)
+        # From Python 3.12 on, the direct base loads all CA certificates, even for a call without TLS.
+        urllib.request.AbstractHTTPHandler.__init__(self)
         self._for_connections = context
 
     def https_open(self, req: urllib.request.Request) -> Any:
