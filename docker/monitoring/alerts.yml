@@ -101,7 +101,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Worker group {{ $labels.group }} of {{ $labels.instance }} has other weights than the rest since its restart"
-          description: SGLang loses weight updates when it restarts. ctl status names the weights, and says whether the worker is withheld. Update the worker.
+          description: SGLang loses weight updates when it restarts. ctl status names the weights, and says whether the worker is outdated. Update the worker.
 
       - alert: KevlarDeviceQuarantined
         expr: sglang_kevlar_device_quarantined == 1

@@ -144,16 +144,15 @@ def test_restart_loses_a_weight_update_and_an_adapter(workers, models: Path, tun
 
         workers[0].stop()
         workers[0].start()
-        wait_for(both, state="draining", weights_differ=True)
+        wait_for(both, state="ready", weights_outdated=True)
         epochs = [router.group(0)["epoch"] for router in both]  # a restart within the lease ends no epoch
         for router in both:
             assert {generate(router).json()["meta_info"]["weight_version"] for _ in range(12)} == {"v2"}
             assert "has other weights: since its restart" in router.log.read_text()
-            assert [each["is_healthy"] for each in router.get("/workers").json()["workers"]] == [False, True]
             gauge = 'sglang_kevlar_group_weights_differ{group="0"} 1.0'
             eventually(lambda: gauge in router.get("/metrics").text, 60)  # noqa: B023
             admin(router.url, "/kevlar/groups/0/undrain")
-        wait_for(both, state="ready", weights_differ=True)
+        wait_for(both, state="ready", weights_differ=True, weights_outdated=False)
 
         workers[0].wait_ready()
         admin(workers[0].url, "/update_weights_from_disk", model_path=str(tuned), weight_version="v2")

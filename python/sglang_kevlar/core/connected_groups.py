@@ -240,11 +240,6 @@ class ConnectedGroups:
                 first_id,
             )
 
-    def may_serve_weights(self, weights_id: str) -> bool:
-        """Whether a group has weights with this id, or is due back and may have them then."""
-        having = (channel.lifecycle.identity.fingerprint for channel in self.channels.values())
-        return any(may_be_same(weights_id, each) for each in having) or self.any_recovers()
-
     def set_flushing(self, flushing: bool) -> None:
         self.flushing = flushing
         self.notify_hooks()

@@ -20,6 +20,7 @@ from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.context_limits import with_context
 from sglang_kevlar.core.eligibility import Eligibility
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.in_flight import Call, InFlight
@@ -32,6 +33,7 @@ from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.trials import MAX_QUEUED_TRIAL_S, SuspectTrials
 from sglang_kevlar.core.waiting import WaitingRequests
+from sglang_kevlar.core.weights_identity import Match
 from sglang_kevlar.core.weights_name import WeightsName
 
 RequestT = TypeVar("RequestT", bound=InFlight)
@@ -49,6 +51,9 @@ ABORTS_PER_ITERATION = 128
 MAX_MESSAGE_LENGTH = 500
 
 NOT_SERVED = "the weights that it began with are no longer served"
+UNKNOWN_WEIGHTS = "it was resumed on a worker group whose weights are not known to be the same"
+MIXED_CALL = "its prompts or choices ran on different weights"
+OUTDATED_WEIGHTS = "its worker has restarted with weights that the other workers have left"
 
 
 @dataclass(eq=False, repr=False)
@@ -384,6 +389,9 @@ class Dispatcher(Generic[RequestT]):
         self.judge.limits.lift_due()
         if self.groups.limits_may_lapse:
             self.follow_limits()
+        for request in self.waiting.take_to_start_again():
+            self._start_again(self.in_flight[request.entry.rid])
+            self._hold_accepted(self.in_flight[request.entry.rid])
         self._refuse_in_portions(self.waiting.take_streams_without_weights())
         self.pump()
         self._apply_waiting_timeout()
@@ -421,6 +429,7 @@ class Dispatcher(Generic[RequestT]):
             request.preferred_group,
             self.groups.shadow_holder(entry.attempt.group) if entry.attempt and is_replicated else request.kv_holder,
             brings_kv=cause is Cause.HANDOFF,
+            weights=request.needed_weights,
         )
 
     def ranking(self, request: InFlight, cause: Cause, loads: Iterable[GroupLoad]) -> Iterator[GroupLoad]:
@@ -500,6 +509,8 @@ class Dispatcher(Generic[RequestT]):
         if request.abort_requested:
             self.end_aborted(request, self.make_abort(rid=entry.rid))
             return
+        if self.eligibility.must_start_again(request):
+            self._start_again(request)
         is_served = self.eligibility.is_served(request)
         # While a group serves, `dispatch_held` checks for refusals instead, because it splits that work into portions.
         is_judged_later = is_served or self.judge.standing(request) is Standing.ACCUSED
@@ -510,6 +521,13 @@ class Dispatcher(Generic[RequestT]):
         self._hold_accepted(request)
         if not is_served:
             self.events.held(entry.rid)
+
+    def _start_again(self, request: RequestT) -> None:
+        entry = request.entry
+        logger.info("Request %r starts again: its weights are gone, and its client has no output yet", entry.rid)
+        self.journal.start_again(entry)
+        request.forget_output()
+        self.clients.forget_output(entry.rid)
 
     def try_elsewhere(self, request: RequestT, needs_tokens: int = 0, may_wait: bool = False) -> bool:
         """The request's group has refused it. Returns whether it goes to another group, or back to its origin.
@@ -573,8 +591,8 @@ class Dispatcher(Generic[RequestT]):
         entry, channel, router = request.entry, self.groups.channel(group), self.groups.router
         if request.call is not None:
             request.call.begun = True
+        self._note_weights(request, channel.lifecycle)
         attempt = self.journal.begin_attempt(entry, group, channel.epoch, clock.monotonic(), channel.lifecycle.weights)
-        self.journal.note_weights_id(entry, channel.lifecycle.identity.fingerprint)
         if channel.lifecycle.known.marks:
             self.journal.add_marks(entry, channel.lifecycle.known.marks)
         request.found_group_full = router.load_of(group).is_full
@@ -597,6 +615,27 @@ class Dispatcher(Generic[RequestT]):
             accepted = entry.was_accepted
             failure = Failure(500, why, "not_continuable") if accepted else Failure(400, why, "invalid")
             self._refuse_soon(request, failure)
+
+    def _note_weights(self, request: RequestT, target: GroupLifecycle) -> None:
+        """Record the weights of a request that goes to ``target``, and mark its response if they call for that."""
+        entry, call, journal = request.entry, request.call, self.journal
+        if (needed := request.needed_weights) is not None:
+            match = needed.compare(target.identity)
+            assert match is not Match.DIFFERENT, f"request {entry.rid} continues with other weights"
+            is_at_home = request.ran_on is target and not target.has_changed_weights_since(request.waits_since)
+            is_planned = request.cause is Cause.HANDOFF  # under PD disaggregation, every response has two groups
+            if match is Match.UNKNOWN and not (is_at_home or is_planned):
+                journal.add_mark(entry, "unknown_weights", UNKNOWN_WEIGHTS)
+            journal.note_identity(entry, needed)
+        elif entry.marks:
+            journal.remove_mark(entry, "outdated_weights")
+        if target.known.is_outdated:
+            journal.add_mark(entry, "outdated_weights", OUTDATED_WEIGHTS)
+        if call is not None and (call.identity is None or len(call.requests) < 2):
+            call.identity = target.identity.without_name()
+        elif call is not None and call.identity is not None and call.identity.differs_from(target.identity):
+            journal.add_mark(entry, "unknown_weights", MIXED_CALL)
+        request.ran_on = target
 
     # ---- requests end --------------------------------------------------------------------------------------------
 

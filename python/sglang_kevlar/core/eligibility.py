@@ -14,7 +14,8 @@ from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.trials import SuspectTrials
-from sglang_kevlar.core.weights_name import WeightsName, may_be_same
+from sglang_kevlar.core.weights_identity import Match, WeightsIdentity
+from sglang_kevlar.core.weights_name import WeightsName
 
 #: A request that this many groups have refused to resume tries no further one, and returns to its origin.
 MAX_REFUSALS = 3
@@ -35,7 +36,7 @@ class Eligibility:
 
     def is_served(self, request: InFlight) -> bool:
         """Whether a serving or a borrowed group has the weights for this request, and fits it."""
-        if self.groups.limits.steps or request.entry.needed_weights_id or self.adapter_holders(request):
+        if self.groups.limits.steps or request.delivered_tokens or self.adapter_holders(request):
             return bool(self._fitting(request))
         return self.groups.router.any_serves(self.weights_for(request.entry)) or bool(self.borrowable(request))
 
@@ -56,16 +57,34 @@ class Eligibility:
         loads = {group: load for group, load in loads.items() if load.lifecycle.weights == weights}
         # A smaller group than the own one might end the response early.
         context_tokens = min(self._context_need(request).preferred, groups.limits.present.max_req_input_len)
-        return with_context(context_tokens, _with_weights_id(request.entry, loads))
+        return with_context(context_tokens, _continuing(request, loads))
 
     def weights_for(self, entry: Entry) -> WeightsName:
         """The name of the weights that a group must have to run this request."""
         return entry.weights if self.journal.serves(entry.weights) else self.journal.weights
 
-    def lacks_weights(self, entry: Entry) -> bool:
-        """Whether groups serve, but none with the weights on which this stream began."""
+    def lacks_weights(self, request: InFlight) -> bool:
+        """Whether groups serve, but none with the weights on which this response began."""
         serving = self.groups.router.groups
-        return bool(serving) and not _with_weights_id(entry, serving)
+        return bool(serving) and not _continuing(request, serving)
+
+    def may_get_weights(self, request: InFlight) -> bool:
+        """Whether a group has the weights on which this response began, or is due back and may have them then.
+
+        Nothing says when an external worker returns, and a rollout replaces it for good.
+        """
+        needed = request.identity
+        has_weights = any(_may_continue(request, needed, each.lifecycle) for each in self.groups.channels.values())
+        away = (each.lifecycle for each in self.groups.worker_groups.all_known() if each.is_supervised)
+        return has_weights or any(not each.is_cordoned and not each.is_up_to_date for each in away)
+
+    def must_start_again(self, request: InFlight) -> bool:
+        """Whether a request that is on no group has tokens of weights that are gone, of which its client has none."""
+        if not (request.entry.delivered and request.may_start_again):
+            return False
+        if not self.journal.serves(request.entry.weights):
+            return _is_unbound(request)
+        return self.lacks_weights(request)
 
     def adapter_holders(self, request: InFlight) -> frozenset[int]:
         """The external workers that have the request's adapter, and serve or are only suspect. No other group gets the
@@ -87,10 +106,12 @@ class Eligibility:
         if borrowable := self.borrowable(request):
             return borrowable
         limits = self.groups.limits
-        loads = _with_weights_id(request.entry, self.groups.router.with_weights(self.weights_for(request.entry)))
+        loads = _continuing(request, self.groups.router.with_weights(self.weights_for(request.entry)))
         if holders := self.adapter_holders(request):
             loads = {group: load for group, load in loads.items() if group in holders}
-        return limits.candidates(self._context_need(request), loads) if limits.steps else loads
+        if limits.steps:
+            loads = limits.candidates(self._context_need(request), loads)
+        return _with_weights_of_call(request, loads) or loads
 
     def _without_closed(self, loads: Loads) -> Loads:
         closed = self.trials.closed_group
@@ -121,7 +142,7 @@ class Eligibility:
         its context or all that its group does."""
         if len(request.refused_by) >= MAX_REFUSALS:
             return {}
-        loads = self._without_closed(_with_weights_id(request.entry, loads))
+        loads = self._without_closed(_with_weights_of_call(request, _continuing(request, loads)))
         if request.refused_by:
             loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
         adapter = request.adapter
@@ -151,7 +172,8 @@ class Eligibility:
         if origin is None or origin in request.refused_by:
             return None
         has_name = origin.weights == self.weights_for(entry)
-        has_weights = has_name and may_be_same(entry.needed_weights_id, origin.identity.fingerprint)
+        needed = request.needed_weights
+        has_weights = has_name and (needed is None or _may_continue(request, needed, origin))
         is_sound = origin.is_up_to_date and not origin.is_updating_weights and "audit" not in origin.known.drains
         return origin if has_weights and is_sound else None
 
@@ -160,8 +182,7 @@ class Eligibility:
 
 
 def _may_serve(lifecycle: GroupLifecycle) -> bool:
-    is_kept_out = lifecycle.is_cordoned or lifecycle.known.is_last_resort
-    is_only_suspect = lifecycle.is_up_to_date and bool(lifecycle.suspicions) and not is_kept_out
+    is_only_suspect = lifecycle.is_up_to_date and bool(lifecycle.suspicions) and not lifecycle.is_cordoned
     return lifecycle.known.worker_type != "prefill" and (lifecycle.serves or is_only_suspect)
 
 
@@ -175,14 +196,31 @@ def _can_replace(target: Channel, source: Channel) -> bool:
 
 def _may_switch_weights(request: InFlight) -> bool:
     """Whether a queued request may begin with the current weights instead. The requests of a batch share theirs."""
-    entry, call = request.entry, request.call
-    is_unbound = call is None or (call.requests == [entry.rid] and not call.has_constraint)
-    return not entry.delivered and is_unbound
+    return not request.entry.delivered and _is_unbound(request)
 
 
-def _with_weights_id(entry: Entry, loads: Loads) -> Loads:
+def _is_unbound(request: InFlight) -> bool:
+    call = request.call
+    return call is None or (call.requests == [request.entry.rid] and not call.has_constraint)
+
+
+def _continuing(request: InFlight, loads: Loads) -> Loads:
     """Those of ``loads`` on which the request's response may continue."""
-    needed = entry.needed_weights_id
-    if not needed:
+    if (needed := request.needed_weights) is None:
         return loads
-    return {group: load for group, load in loads.items() if may_be_same(needed, load.lifecycle.identity.fingerprint)}
+    return {group: load for group, load in loads.items() if _may_continue(request, needed, load.lifecycle)}
+
+
+def _may_continue(request: InFlight, needed: WeightsIdentity, target: GroupLifecycle) -> bool:
+    """An outdated worker is known to differ from the current ones, even where label and probe do not show it."""
+    if target.known.is_outdated and "outdated_weights" not in request.entry.marks:
+        return needed.compare(target.identity) is Match.EQUAL
+    return not needed.differs_from(target.identity)
+
+
+def _with_weights_of_call(request: InFlight, loads: Loads) -> Loads:
+    """Those of ``loads`` that keep a batch, or the choices of n > 1, on one set of weights."""
+    call = request.call
+    if call is None or call.identity is None or len(call.requests) < 2 or request.delivered_tokens:
+        return loads
+    return {group: load for group, load in loads.items() if not call.identity.differs_from(load.lifecycle.identity)}

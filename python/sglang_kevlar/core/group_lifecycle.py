@@ -8,10 +8,12 @@ already be in its next epoch.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_sizes import BatchRules
 from sglang_kevlar.core.causes import Suspicion, Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch
@@ -42,6 +44,8 @@ DrainOwner = Literal["operator", "audit", "device"]
 HOLDING_DRAIN_OWNERS: frozenset[DrainOwner] = frozenset({"operator", "audit"})
 #: `KnownGroup.withheld` of a group that leaves for good
 REMOVED = "it was removed"
+#: A group's weights may change this often while one of its former streams waits for a token.
+MAX_EARLIER_IDENTITIES = 16
 
 
 class GroupLifecycle:
@@ -69,6 +73,8 @@ class GroupLifecycle:
         self.kill: KillGroupMessage | None = None
         #: which weights the group has
         self.identity = WeightsIdentity()
+        #: the weights that it has left, each with the time of that (monotonic); the oldest first
+        self._earlier_identities: deque[tuple[float, WeightsIdentity]] = deque(maxlen=MAX_EARLIER_IDENTITIES)
         #: whether the group is loading other files, so that the fingerprint in `identity` is out of date
         self.awaits_weights_id = False
         #: whether an earlier group with weights of this name had another id
@@ -142,6 +148,20 @@ class GroupLifecycle:
             label=known.label if label is None else label,
             fingerprint=known.fingerprint if fingerprint is None else fingerprint,
         )
+        if known.without_name().differs_from(self.identity):
+            self._earlier_identities.append((clock.monotonic(), known))
+
+    def change_weights(self, label: str) -> None:
+        """An external worker reports other weights than before. Nothing but their label is known of them yet."""
+        self._earlier_identities.append((clock.monotonic(), self.identity))
+        self.identity = WeightsIdentity(self.weights, label)
+
+    def has_changed_weights_since(self, time: float) -> bool:
+        return any(left_at > time for left_at, _ in self._earlier_identities)
+
+    def identity_at(self, time: float) -> WeightsIdentity:
+        """`identity` as of a monotonic time, with what has become known about those weights since."""
+        return next((earlier for left_at, earlier in self._earlier_identities if left_at > time), self.identity)
 
     @property
     def exact_weights(self) -> WeightsName:
@@ -293,6 +313,8 @@ class KnownGroup:
     exact = True
     #: whether it is a replica of another server (`core.borrowing`)
     is_borrowed = False
+    #: whether a supervisor of ours restarts it after a crash
+    is_supervised = True
 
     def __init__(self, group: int, role: Role, args: FailoverSettings) -> None:
         self.id = group
@@ -305,8 +327,8 @@ class KnownGroup:
         self.marks: Marks = {}
         #: whether a restart has left an external worker with other weights than the rest (`router.workers.weights`)
         self.weights_differ = False
-        #: whether it therefore gets requests only while no other group serves
-        self.is_last_resort = False
+        #: whether those are weights that the rest have left, so that it gets only what they cannot start soon
+        self.is_outdated = False
         self.worker_type: WorkerType = ""
         #: those of the last epoch that was ready
         self.limits = UNLIMITED
@@ -329,7 +351,7 @@ class KnownGroup:
         return str(self.id)
 
     def readmit(self) -> None:
-        """An operator lets the group serve although it `is_last_resort`."""
+        """An operator lets the group serve like the others although it `is_outdated`."""
 
     def migrates_in(self, now: float) -> float | None:
         """Seconds until the requests of a draining group migrate."""
@@ -340,7 +362,7 @@ class KnownGroup:
         lifecycle = self.lifecycle
         if not lifecycle.is_ready:
             return "down" if lifecycle.is_over else "starting"
-        if self.drains or self.withheld or (self.is_last_resort and not lifecycle.serves):
+        if self.drains or self.withheld:
             return "draining"
         if lifecycle.suspicions:
             return "suspect"
@@ -352,8 +374,9 @@ def choose_serving(lifecycles: Collection[GroupLifecycle], wanted: int) -> None:
 
     Every active group serves if it can, and a standby for each of the ``wanted`` ones that cannot. If none is wanted,
     because all have left on purpose, all standbys serve. A suspect group serves only when no other is left: on a
-    machine with too little CPU, all groups may be suspect at once. A worker with outdated weights comes even after
-    those. A prefill or decode worker serves only while one of its partners does.
+    machine with too little CPU, all groups may be suspect at once. A worker with outdated weights serves beside
+    those, and replaces none of them (`placement.is_current`). A prefill or decode worker serves only while one of
+    its partners does.
     """
     able: dict[tuple[str, bool, bool], list[GroupLifecycle]] = {}
     for lifecycle in lifecycles:
@@ -362,8 +385,10 @@ def choose_serving(lifecycles: Collection[GroupLifecycle], wanted: int) -> None:
             able.setdefault(kind, []).append(lifecycle)
     serving: set[GroupLifecycle] = set()
     for fit in able.values():
-        preferred = [lifecycle for lifecycle in fit if not lifecycle.known.is_last_resort]
-        serving |= _with_needed_standbys(preferred or fit, wanted)
+        serving |= _with_needed_standbys([each for each in fit if not each.known.is_outdated], wanted)
+        serving |= {each for each in fit if each.known.is_outdated and not each.suspicions}
+        if serving.isdisjoint(fit):
+            serving.update(fit)
     serving = _without_unpaired(serving)
     for lifecycle in lifecycles:
         if lifecycle.serves and lifecycle not in serving:

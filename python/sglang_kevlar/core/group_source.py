@@ -250,6 +250,7 @@ class GroupSource:
                 "pids": processes({}),
                 "cause": g.lifecycle.cause or g.lifecycle.why_suspect,
                 "weights_differ": g.weights_differ,
+                "weights_outdated": g.is_outdated,
                 "slowdown": round(g.lifecycle.slowdown, 1) if g.lifecycle.is_slow else None,
                 "max_req_len": None if g.limits == UNLIMITED else g.limits.max_req_len,
                 "retry_in": 0.0,

@@ -6,7 +6,7 @@ import math
 from abc import ABC, abstractmethod
 from array import array
 from collections.abc import Hashable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from sglang_kevlar.core import clock
@@ -20,6 +20,7 @@ from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.queue_report import Precedence
 from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.core.takeover_state import TakeoverState
+from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import WeightsName
 
 
@@ -39,6 +40,8 @@ class Call:
 
     #: None until the first request is submitted
     weights: WeightsName | None = None
+    #: those of the group that got its first request; a router may have workers of one name with different weights
+    identity: WeightsIdentity | None = None
     #: whether the client has asked for certain weights, so that a queued request must not switch to newer ones
     has_constraint: bool = False
     #: whether any of its requests was dispatched
@@ -130,6 +133,8 @@ class InFlight(ABC):
         self.budget: AttemptBudget | None = None
         #: the last healthy group that it was taken from, and to which it returns if others refuse it
         self.origin: GroupLifecycle | None = None
+        #: the group of its current or last attempt
+        self.ran_on: GroupLifecycle | None = None
         #: the groups that could not resume it, or lack its adapter; no move by choice goes there
         self.refused_by: frozenset[GroupLifecycle] = frozenset()
         #: the context that it is known to need, because a group was too small for it
@@ -169,10 +174,32 @@ class InFlight(ABC):
         """Its priority, and whether it is a stream, which goes before unstarted requests of that priority."""
         return self.priority, bool(self.delivered_tokens)
 
+    @property
+    def identity(self) -> WeightsIdentity:
+        """The weights that have computed its tokens so far."""
+        if self.ran_on is None or not self.entry.had_token:
+            return self.entry.identity
+        return self.entry.identity.followed_by(self.ran_on.identity_at(self.waits_since).without_name())
+
+    @property
+    def needed_weights(self) -> WeightsIdentity | None:
+        """The weights on which the response must continue; None if it has not begun."""
+        return self.identity if self.delivered_tokens else None
+
+    @property
+    def may_start_again(self) -> bool:
+        """Whether its client has none of the tokens in the journal, so that other weights can compute them anew."""
+        return False
+
+    def forget_output(self) -> None:
+        """It starts again (`may_start_again`)."""
+        self.ran_on = self.origin = self.retry = None
+
     def takeover_state(self) -> TakeoverState:
         entry = self.entry
+        identity = self.identity
         return TakeoverState(
-            weights_id=entry.weights_id,
+            identity=identity if identity.probe is None else replace(identity, probe=identity.probe.summary()),
             cached_tokens=entry.cached_tokens,
             correct_drafts=entry.correct_drafts,
             redirects=entry.redirects,

@@ -94,6 +94,9 @@ class Clients(Protocol):
     def finish_aborted(self, abort: Any) -> None:
         """Tell a client that its request was aborted, or refused with the reason in the `Abort`."""
 
+    def forget_output(self, rid: str) -> None:
+        """Drop what was collected for a response that starts again (`InFlight.may_start_again`)."""
+
     async def prepare_group(self, channel: Channel) -> str | None:
         """Give a new group the weights and adapters of the others, and note the weights' name in its lifecycle.
 

@@ -24,7 +24,8 @@ from sglang_kevlar.core.marks import Mark, Marks
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.takeover_state import TakeoverState
-from sglang_kevlar.core.weights_name import CHANGING, WeightsName, may_be_same
+from sglang_kevlar.core.weights_identity import WeightsIdentity
+from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
 #: Separates the request id from the attempt in a wire id. Wire ids are looked up; only the frontend's prefix and the
 #: `MIGRATED_SUFFIX` are ever parsed.
@@ -77,7 +78,7 @@ class Entry:
     non_resumable_reason: str | None = None
     #: the only group that can run this request, because that one has its session; None if any can
     bound_to: int | None = None
-    #: append-only, and written by `Journal.append_tokens` alone
+    #: written by `Journal.append_tokens` alone, and append-only once the client has any of them
     delivered: array[int] = field(default_factory=lambda: array("q"))
     #: whether the request cannot simply start again, although it has no ``delivered`` tokens (`Journal.forbid_resume`)
     has_begun: bool = False
@@ -100,7 +101,7 @@ class Entry:
     moves: int = 0
     #: tokens that were recomputed because of migrations, as the resuming groups reported
     recomputed_tokens: int = 0
-    #: what the client is told about the response (`core.marks`); always the same object, and no mark is ever removed
+    #: what the client is told about the response (`core.marks`); always the same object
     marks: Marks = field(default_factory=dict)
     cached_tokens: int = 0
     #: see `ResumeState`
@@ -113,13 +114,8 @@ class Entry:
     inherited_failovers: int = 0
     #: whether it has waited in the frontend, so that no queue's limit refuses it any more
     was_held: bool = False
-    #: the id of the weights that compute its tokens (`core.weights_name`); empty if that is unknown
-    weights_id: str = ""
-
-    @property
-    def needed_weights_id(self) -> str:
-        """The id of the weights on which the response must continue; empty if any will do."""
-        return self.weights_id if self.delivered else ""
+    #: the weights that have computed the tokens of its earlier attempts; see `InFlight.identity`
+    identity: WeightsIdentity = WeightsIdentity()  # noqa: RUF009
 
     @property
     def context_tokens(self) -> int:
@@ -293,10 +289,23 @@ class Journal:
             entry.marks.update(marks)
             self.marked.add(entry.rid)
 
-    def note_weights_id(self, entry: Entry, weights_id: str) -> None:
-        """The request's next tokens come from weights with this id."""
-        assert may_be_same(entry.needed_weights_id, weights_id), f"request {entry.rid} continues with other weights"
-        entry.weights_id = max(entry.needed_weights_id, weights_id, key=len)
+    def note_identity(self, entry: Entry, identity: WeightsIdentity) -> None:
+        """These weights have computed the request's tokens so far."""
+        entry.identity = identity
+
+    def start_again(self, entry: Entry) -> None:
+        """Drop the tokens of a request that is on no group. Its client must have none of them."""
+        assert entry.attempt is None and not entry.has_begun, f"request {entry.rid} cannot start again"
+        del entry.delivered[:]
+        entry.had_token = False
+        entry.cached_tokens = 0
+        entry.correct_drafts = []
+        entry.identity = WeightsIdentity()
+        entry.marks.clear()
+
+    def remove_mark(self, entry: Entry, kind: Mark) -> None:
+        """For a mark about an attempt that has ended before its first token."""
+        entry.marks.pop(kind, None)
 
     def change_weights(self, entry: Entry, weights: WeightsName) -> None:
         """Let a request that has not begun run on other weights."""
@@ -306,7 +315,7 @@ class Journal:
     def take_over(self, entry: Entry, tokens: Sequence[int], state: TakeoverState) -> None:
         """Another frontend, which was lost, had given ``tokens`` to the client. The request is on no group yet."""
         assert self._entries.get(entry.rid) is entry and entry.attempt is None
-        entry.weights_id = entry.weights_id or state.weights_id
+        entry.identity = entry.identity.followed_by(state.identity)
         if not entry.delivered:
             entry.cached_tokens = state.cached_tokens or entry.cached_tokens
         entry.correct_drafts = state.correct_drafts or entry.correct_drafts

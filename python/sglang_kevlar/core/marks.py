@@ -13,6 +13,8 @@ Mark: TypeAlias = Literal[
     "approximate",  # after a failover, the response may differ from a failure-free one
     "corruption",  # an audit suggests that its tokens are wrong
     "truncated",  # it has ended early, because its group supports a shorter context than others do or did
+    "unknown_weights",  # it may come from more than one set of weights (`core.weights_identity`)
+    "outdated_weights",  # its worker has weights that the others have left (`KnownGroup.is_outdated`)
 ]
 
 #: The reason for each `Mark` of a response. Another process may run a later version, and so add kinds of its own.

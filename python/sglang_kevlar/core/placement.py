@@ -21,6 +21,7 @@ from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS
 from sglang_kevlar.core.prefill_time import tail_cost
 from sglang_kevlar.core.settings import FailoverSettings, Policy
 from sglang_kevlar.core.traffic import Traffic
+from sglang_kevlar.core.weights_identity import Match, WeightsIdentity
 
 #: Costs are equal if they differ by less than this share of the prefill that no group's cache saves.
 TIE_SHARE = 0.1
@@ -32,6 +33,8 @@ SPLIT_PREFILLS = 6
 HASH_MODULUS = (1 << 61) - 1
 #: A group that is this many times slower than others gets only the requests for which they have no capacity.
 VERY_SLOW_FACTOR = 3.0
+#: A group starts a request soon if it is not full, and the prefills ahead take less time than this.
+SOON_S = 2.0
 #: for those of --cache-threshold and --balance-* that are not given, if another one is
 CACHE_THRESHOLD, BALANCE_ABS_THRESHOLD, BALANCE_REL_THRESHOLD = 0.3, 16, 1.5
 
@@ -72,6 +75,8 @@ class Demand(NamedTuple):
     tried_groups: Collection[int] = ()
     #: whether its KV is copied to whichever group gets it
     brings_kv: bool = False
+    #: those on which its response has begun
+    weights: WeightsIdentity | None = None
 
     @property
     def tokens(self) -> int:
@@ -319,6 +324,23 @@ def has_capacity(demand: Demand, groups: Groups, rules: Rules) -> Groups:
     return [load for load in groups if load.can_run(tokens, adapter)]
 
 
+def is_current(demand: Demand, groups: Groups, rules: Rules) -> Groups:
+    """An outdated worker gets only what no current one can start soon. If no worker can, all of them share the wait."""
+    if not any(load.lifecycle.known.is_outdated for load in groups):
+        return groups
+    free = [load for load in groups if not load.is_full and not load.lifecycle.suspicions]
+    soon = [load for load in free if load.prefills_end_at - rules.now < SOON_S]
+    return [load for load in soon if not load.lifecycle.known.is_outdated] or soon
+
+
+def has_equal_weights(demand: Demand, groups: Groups, rules: Rules) -> Groups:
+    """A response that moves to unknown weights may change its model, and is marked."""
+    if (weights := demand.weights) is None:
+        return groups
+    equal = [load for load in groups if weights.compare(load.lifecycle.identity) is Match.EQUAL]
+    return groups if len(equal) == len(groups) else has_capacity(demand, equal, rules)
+
+
 def is_preferred(demand: Demand, groups: Groups, rules: Rules) -> Groups:
     return has_capacity(demand, _only(demand.preferred_group, groups), rules)
 
@@ -388,13 +410,31 @@ def by_thresholds(demand: Demand, groups: Groups, rules: Rules) -> Groups:
 
 
 FILTERS: dict[Cause, tuple[Callable[[Demand, Groups, Rules], Groups], ...]] = {
-    Cause.ARRIVAL: (is_preferred, in_role, resumes_exactly, is_fast, by_policy, has_capacity, by_thresholds),
-    Cause.FAILOVER: (is_preferred, holds_kv, in_role, resumes_exactly, is_fast, has_capacity),
-    Cause.RETRY: (is_fast, has_capacity),
+    Cause.ARRIVAL: (
+        is_current,
+        is_preferred,
+        in_role,
+        resumes_exactly,
+        is_fast,
+        by_policy,
+        has_capacity,
+        by_thresholds,
+    ),
+    Cause.FAILOVER: (
+        is_current,
+        has_equal_weights,
+        is_preferred,
+        holds_kv,
+        in_role,
+        resumes_exactly,
+        is_fast,
+        has_capacity,
+    ),
+    Cause.RETRY: (is_current, has_equal_weights, is_fast, has_capacity),
     # The callers of these check a group's capacity themselves, more exactly than `has_capacity` does.
-    Cause.QUEUE_MOVE: (is_fast, is_untried, holds_kv),
-    Cause.RETRACTION: (is_fast, holds_kv),
-    Cause.RELIEF: (holds_kv,),
+    Cause.QUEUE_MOVE: (is_current, has_equal_weights, is_fast, is_untried, holds_kv),
+    Cause.RETRACTION: (has_equal_weights, is_fast, holds_kv),
+    Cause.RELIEF: (is_current, has_equal_weights, holds_kv),
     Cause.HANDOFF: (is_fast,),
 }
 _FOLLOW_PREFIXES = ("cache_aware", "manual")

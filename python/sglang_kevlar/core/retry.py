@@ -86,10 +86,20 @@ class Retries:
                 _note_failure(request, reason, array("q"), is_settled)
             dispatcher.abort_attempt(request)
             dispatcher.relocate(request, Cause.RETRY, decision.group)
+        elif decision.step is not Step.PASS_ON and self._has_lost_weights(request):
+            dispatcher.abort_attempt(request)
+            dispatcher.relocate(request, Cause.RETRY)
         else:
             return decision.step
         dispatcher.pump()
         return Step.END
+
+    def _has_lost_weights(self, request: InFlight) -> bool:
+        """Whether a stream's worker has got other weights since its last token, as by a restart behind a proxy."""
+        lifecycle = self.groups.channel(request.attempt.group).lifecycle
+        return bool(request.delivered_tokens) and lifecycle.has_changed_weights_since(
+            max(request.waits_since, request.attempt.sent_at)
+        )
 
     def _on_too_long(self, request: InFlight, group: int, fault: Fault) -> Step:
         """Try a larger worker, or wait for one. Without any, serve what fits, unless no worker ever took more."""

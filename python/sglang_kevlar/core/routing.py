@@ -15,7 +15,17 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import ASSUMED_CAPACITY_TOKENS, GroupLoad, PdRole, Speed
 from sglang_kevlar.core.journal import Entry
-from sglang_kevlar.core.placement import Cause, Choice, Demand, Rules, is_fast, place, prefill_tokens, prefill_work
+from sglang_kevlar.core.placement import (
+    Cause,
+    Choice,
+    Demand,
+    Rules,
+    is_current,
+    is_fast,
+    place,
+    prefill_tokens,
+    prefill_work,
+)
 from sglang_kevlar.core.prefill_time import tail_cost
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.traffic import Traffic
@@ -145,7 +155,10 @@ class RequestRouter:
         if key is None or self.policy not in KEYED_POLICIES or not (groups := [*self.groups.values()]):
             return None
         group, rules = self._keys.pop(key, -1), self._rules()
-        if self._loads.get(group) not in is_fast(Demand(Cause.FAILOVER), groups, rules):
+        current = is_current(Demand(Cause.FAILOVER), groups, rules) or groups
+        load = self._loads.get(group)
+        is_outdated = load is not None and load.lifecycle.known.is_outdated and load not in current
+        if is_outdated or load not in is_fast(Demand(Cause.FAILOVER), groups, rules):
             rules = rules._replace(policy="random" if self.policy == "manual" else self.policy)
             group = next(place(Demand(Cause.ARRIVAL), groups, rules)).load.lifecycle.group
         self._keys[key] = group

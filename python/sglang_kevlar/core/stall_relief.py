@@ -100,17 +100,12 @@ class StallRelief:
     def _target_for(self, request: InFlight, healthy: dict[int, GroupLoad], stalled_s: float) -> GroupLoad | None:
         eligibility = self._dispatcher.eligibility
         able = eligibility.supporting(request, eligibility.candidates_in_role(request))
-        loads = [load for group, load in healthy.items() if group in able and self._keeps_weights(request, load)]
+        loads = [load for group, load in healthy.items() if group in able]
         loads = [load for load in loads if not load.lifecycle.known.is_borrowed or _has_capacity(load, request)]
         target = next(self._dispatcher.ranking(request, Cause.FAILOVER, loads), None)
         if target is None or stalled_s < self._patience_s(request, target):
             return None
         return target
-
-    def _keeps_weights(self, request: InFlight, target: GroupLoad) -> bool:
-        return not request.delivered_tokens or not self._source.lifecycle.identity.differs_from(
-            target.lifecycle.identity
-        )
 
     def _patience_s(self, request: InFlight, target: GroupLoad) -> float:
         """How long the stall has to last before the request moves to ``target``."""

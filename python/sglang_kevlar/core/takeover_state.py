@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from sglang_kevlar.core.marks import Marks
+from sglang_kevlar.core.weights_identity import WeightsIdentity
 
 
 class TakeoverState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -17,7 +18,7 @@ class TakeoverState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     An older frontend records fewer fields, so a default means "unknown", and never replaces an earlier value.
     """
 
-    weights_id: str = ""
+    identity: WeightsIdentity = WeightsIdentity()
     cached_tokens: int = 0
     correct_drafts: list[int] = []
     redirects: int = 0

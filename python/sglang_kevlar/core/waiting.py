@@ -22,7 +22,10 @@ from sglang_kevlar.core.trials import SuspectTrials
 #: with --hold-timeout 0, how long a request that was held back may take to be dispatched
 MIN_HELD_BACK_GRACE_S = 1.0
 
-WEIGHTS_REPLACED = "the model's files were replaced, and no worker group serves the weights on which it began"
+WEIGHTS_GONE = (
+    "no worker group serves the weights on which it began: the others have another version, or their files were "
+    "replaced"
+)
 
 
 class WaitReason(StrEnum):
@@ -114,7 +117,9 @@ class WaitingRequests:
         entry = request.entry
         size_class, lenders = self._eligibility.size_class(request), self._groups.borrowing.queue_key(request)
         holders = self._eligibility.adapter_holders(request)
-        return entry.weights, entry.needed_weights_id, size_class, lenders, holders, self._trials.standing(rid)
+        weights = entry.weights, request.needed_weights, "outdated_weights" in entry.marks
+        may_start_again = bool(entry.delivered) and request.may_start_again
+        return weights, may_start_again, size_class, lenders, holders, self._trials.standing(rid)
 
     # ---- which request may go ------------------------------------------------------------------------------------
 
@@ -184,7 +189,7 @@ class WaitingRequests:
         if not router.any_serves():
             return WaitReason.NO_REPLICA
         has_name = router.any_serves(self._eligibility.weights_for(request.entry))
-        has_weights = has_name and not self._eligibility.lacks_weights(request.entry)
+        has_weights = has_name and not self._eligibility.lacks_weights(request)
         holders = self._eligibility.adapter_holders(request)
         lacks_adapter = bool(holders) and holders.isdisjoint(router.groups)
         return WaitReason.CONTEXT if has_weights and not lacks_adapter else WaitReason.WEIGHTS
@@ -249,21 +254,29 @@ class WaitingRequests:
             self.remove(held.rid)
             request = self._in_flight[held.rid]
             waited = f"waited {timeout_s:g} s for a worker group to serve it"
-            if self._eligibility.lacks_weights(request.entry):
-                waited += f"; {WEIGHTS_REPLACED}"
+            if self._eligibility.lacks_weights(request):
+                waited += f"; {WEIGHTS_GONE}"
             elif self._groups.limits.steps and self._groups.router.any_serves():
                 waited += "; those with a KV cache large enough for it are starting or drained"
             yield request, Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER_S)
 
+    def take_to_start_again(self) -> Iterator[InFlight]:
+        """Remove the requests that `Eligibility.must_start_again`."""
+
+        def must_start_again(rid: str) -> bool:
+            return self._eligibility.must_start_again(self._in_flight[rid])
+
+        while (held := self.queue.first(must_start_again)) is not None:
+            self.remove(held.rid)
+            yield self._in_flight[held.rid]
+
     def take_streams_without_weights(self) -> Iterator[tuple[InFlight, Failure]]:
-        """Remove the streams whose weights no group has any more, because the model's files were replaced."""
+        """Remove the streams whose weights no group has any more."""
 
         def is_hopeless(rid: str) -> bool:
-            entry = self._in_flight[rid].entry
-            if not entry.needed_weights_id or not self._eligibility.lacks_weights(entry):
-                return False
-            return not self._groups.may_serve_weights(entry.needed_weights_id)
+            request = self._in_flight[rid]
+            return self._eligibility.lacks_weights(request) and not self._eligibility.may_get_weights(request)
 
         while (held := self.queue.first(is_hopeless)) is not None:
             self.remove(held.rid)
-            yield self._in_flight[held.rid], Failure(500, f"request {held.rid}: {WEIGHTS_REPLACED}", "weights")
+            yield self._in_flight[held.rid], Failure(500, f"request {held.rid}: {WEIGHTS_GONE}", "weights")

@@ -4,8 +4,8 @@
 `GroupLifecycle.weights`, a request's in `Entry.weights`, and those for new requests in `Journal.weights`.
 
 A name says what a group was told to load. The *id* says what its ranks found in the files (`config.weight_files`). Two
-groups with one name have different ids if the files were replaced between their loads. Both serve new requests then,
-but a response continues only on the id with which it began. An update from tensors leaves the id as it is.
+groups with one name have different ids if the files were replaced between their loads. `core.weights_identity` has
+both, and calls the id a fingerprint.
 """
 
 from __future__ import annotations

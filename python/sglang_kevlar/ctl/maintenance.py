@@ -43,11 +43,10 @@ class Maintenance:
         self._drain_and_wait(number)
 
     def undrain(self, number: int) -> None:
-        """Raises CommandError if the drain has ended, but the worker's weights keep it out of service."""
-        had_other_weights = self._group(number).get("weights_differ")
+        """Raises CommandError if the drain has ended, but the worker's weights keep requests away from it."""
         self.server.maintain(number, "undrain")
-        if had_other_weights and (group := self._group(number))["state"] == "draining":
-            raise CommandError(f"group {number} is no longer drained, but gets no requests: {group['cause']}")
+        if (group := self._group(number)).get("weights_outdated"):
+            raise CommandError(f"group {number} is no longer drained, but is outdated: {group['cause']}")
 
     def restart_all(self) -> list[dict[str, Any]]:
         """Restart all groups in order. Raises CommandError at the first failure, and skips the remaining groups."""

@@ -100,6 +100,16 @@ class SglangRequest(InFlight):
         """Whether the new group is still sending text that the client has already."""
         return self._replayed is not None
 
+    @property
+    def may_start_again(self) -> bool:
+        is_recorded = self.outcome is not None and self.outcome.kept is not None  # another frontend may replay it
+        entry = self.entry
+        return not (self.is_streamed or self.is_lent or is_recorded or entry.has_begun) and entry.bound_to is None
+
+    def forget_output(self) -> None:
+        super().forget_output()
+        self.worker_meta = None
+
     def for_attempt(self, attempt: Attempt, other_host: bool = False) -> TokenizedRequest:
         """A copy of the message for this attempt. The original stays unchanged for later attempts."""
         resume = self.entry.resume_state()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import cached_property
 from operator import length_hint
 from typing import Any, TypeAlias
@@ -30,6 +30,8 @@ Json: TypeAlias = dict[str, Any]
 
 #: An observability step may fail at every token. It logs at most one failure in this time.
 LOG_INTERVAL_S = 10.0
+#: how the names of the fields begin in which a `ReqState` collects a response
+_OUTPUT_FIELD_PREFIXES = ("text", "output_", "input_", "last_", "customized_info", "request_stats")
 
 
 @dataclass
@@ -190,6 +192,15 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         state.out_list.append({"text": "", "output_ids": [], "meta_info": meta_info})
         state.finished = True
         state.event.set()
+
+    def forget_output(self, rid: str) -> None:
+        if (state := self.rid_to_state.get(rid)) is None:
+            return
+        # The endpoint waits on this very object.
+        empty = type(state)([], False, state.event, state.obj, state.time_stats)
+        for field in fields(state):
+            if field.name.startswith(_OUTPUT_FIELD_PREFIXES):
+                setattr(state, field.name, getattr(empty, field.name))
 
     def delivered_text(self, rid: str) -> str:
         state = self.rid_to_state.get(rid)

@@ -131,6 +131,11 @@ class StandIn:
         self.silent = False
         #: whether this server generates different tokens than the others, as a GPU may
         self.differs = False
+        #: how much lower its logprobs are than the others', and how often the router has asked for them
+        self.logprob_shift = 0.0
+        self.weights_probes = 0
+        #: whether such a probe breaks all connections
+        self.breaks_at_probe = False
         #: whether the server reports not ready, and whether it is shutting down; it still accepts requests
         self.unready = self.ends = False
         #: The requests for ``/server_info`` during the shutdown. Any of them could keep SGLang from exiting: it stops
@@ -357,6 +362,8 @@ class StandIn:
 
     async def _counted(self, request: web.Request) -> web.StreamResponse:
         body = await request.json()
+        if body.get("return_logprob") and str(body.get("rid")).startswith(PROBE_RID_PREFIX):
+            return await self._score(request)
         rank = body.get("routed_dp_rank")
         self.jobs.append(job := Job(body, next(self._next_rank) if rank is None else rank))
         job.abort = self.aborts_with
@@ -368,6 +375,16 @@ class StandIn:
             return web.Response()
         finally:
             self.jobs.remove(job)
+
+    async def _score(self, request: web.Request) -> web.Response:
+        """The response to a probe of the weights."""
+        self.weights_probes += 1
+        if self.breaks_at_probe:
+            self.break_connections()
+        with contextlib.suppress(ConnectionResetError):
+            await self._until(request, lambda: not (self.hangs or self.paused))
+        logprobs = [[-1.0 - token / 8 - self.logprob_shift, token, None] for token in range(16)]
+        return web.json_response({"meta_info": {"input_token_logprobs": logprobs, "output_token_logprobs": []}})
 
     async def _crash(self) -> None:
         await asyncio.sleep(10 * self._step)

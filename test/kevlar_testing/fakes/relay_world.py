@@ -32,6 +32,8 @@ MODE, REASON, UNPROTECTED = "x-kevlar-mode", "x-kevlar-relay-reason", "x-kevlar-
 INFO = {"model_path": "m", "version": "1.0.1", "max_total_num_tokens": 1 << 20, "incremental_streaming_output": True}
 SECRET = "the launch's secret"
 ODD_JSON = b'{"odd":   "spaces"}'
+#: the response to every probe, by which all workers have equal weights
+_SCORES = {"meta_info": {"input_token_logprobs": [[None, 0], [-1.0, 1]], "output_token_logprobs": []}}
 _MONITORED = ("/server_info", "/openapi.json", "/model_info", "/ready", "/v1/loads?include=core", "/health_generate")
 
 
@@ -49,7 +51,7 @@ async def worker(
         is_probe = PROBE_RID_PREFIX.encode() in asked.body
         if is_probe or (asked.path in _MONITORED and "x-request-id" not in asked.headers):
             server.asked.remove(asked)
-            await respond_with(200, json.dumps(INFO | info).encode())(asked, write)
+            await respond_with(200, json.dumps(_SCORES if is_probe else INFO | info).encode())(asked, write)
             return
         try:
             await script(asked, write)

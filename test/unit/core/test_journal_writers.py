@@ -86,7 +86,8 @@ def test_only_journal_deliver_writes_tokens() -> None:
     package = Path(sglang_kevlar.__file__).parent
     sources = {path.relative_to(package).as_posix(): path.read_text() for path in package.rglob("*.py")}
     found = [(path, name) for path, source in sources.items() if "delivered" in source for name in writers(source)]
-    assert found == [("core/journal.py", "append_tokens")], "write tokens by calling Journal.append_tokens"
+    expected = [("core/journal.py", "append_tokens"), ("core/journal.py", "start_again")]  # which only drops tokens
+    assert found == expected, "write tokens by calling Journal.append_tokens"
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.core.weights_identity import Match, WeightsIdentity
+from sglang_kevlar.core.weights_identity import Match, Probe, WeightsIdentity
 from sglang_kevlar.core.weights_name import AT_START, WeightsName
 
 
@@ -23,3 +23,29 @@ from sglang_kevlar.core.weights_name import AT_START, WeightsName
 def test_only_a_fingerprint_shows_that_weights_are_equal(one: dict, other: dict, match: Match) -> None:
     assert WeightsIdentity(**one).compare(WeightsIdentity(**other)) is match
     assert WeightsIdentity(**other).compare(WeightsIdentity(**one)) is match
+
+
+def probed(*shifts: float) -> WeightsIdentity:
+    """One run for each shift of the logprobs."""
+    return WeightsIdentity(probe=Probe(tuple((-1.0 - shift, -5.0 - shift) for shift in shifts)))
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "match"),
+    [
+        pytest.param((0, 0), (1e-6, 1e-6), Match.EQUAL, id="float32 rounding"),
+        pytest.param((0, 0.02), (0.03, 0.05), Match.EQUAL, id="within their own noise"),
+        pytest.param((0, 0), (0.05, 0.05), Match.UNKNOWN, id="another GPU or a small update"),
+        pytest.param((0, 0.5), (0.8, 0.8), Match.UNKNOWN, id="too noisy to tell"),
+        pytest.param((0, 0), (3, 0.5), Match.UNKNOWN, id="gross only once"),
+        pytest.param((0, 0), (3, 3), Match.DIFFERENT, id="gross and repeated"),
+    ],
+)
+def test_probes_differ_only_by_a_gross_and_repeated_difference(one: tuple, other: tuple, match: Match) -> None:
+    assert probed(*one).compare(probed(*other)) is match
+    assert probed(*other).compare(probed(*one)) is match
+
+
+def test_summary_of_a_probe_shows_equal_weights_but_no_different_ones() -> None:
+    summary = WeightsIdentity(probe=probed(0, 0).probe.summary())
+    assert [summary.compare(probed(shift)) for shift in (0, 3)] == [Match.EQUAL, Match.UNKNOWN]

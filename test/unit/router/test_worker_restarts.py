@@ -13,7 +13,8 @@ from kevlar_testing.fakes.mock_fleet import RIGHT, Fleet, fleets
 from kevlar_testing.fakes.mock_worker import StandIn
 from kevlar_testing.fakes.relay_world import eventually
 from kevlar_testing.net.worker_proxies import worker_proxy
-from sglang_kevlar.router.workers import monitor, source
+from sglang_kevlar.core.weights_identity import Match
+from sglang_kevlar.router.workers import monitor, source, weights_probe
 from sglang_kevlar.router.workers.adapters import adapter_of
 from sglang_kevlar.server.group_admin import GroupAdmin
 
@@ -39,6 +40,23 @@ def differing(ours: Fleet) -> list[int]:
     return [group["id"] for group in ours.failover.worker_groups.snapshot() if group["weights_differ"]]
 
 
+def outdated(ours: Fleet) -> list[int]:
+    return [group["id"] for group in ours.failover.worker_groups.snapshot() if group["weights_outdated"]]
+
+
+def marks_of_responses(ours: Fleet) -> list[set[str]]:
+    """Gets the kinds of marks of each response that ends from now on."""
+    marks: list[set[str]] = []
+    journal, close = ours.failover.journal, ours.failover.journal.close
+
+    def record(rid: str) -> Any:
+        marks.append(set(journal.get(rid).marks))
+        return close(rid)
+
+    journal.close = record
+    return marks
+
+
 def drain(ours: Fleet, group: int, grace: float | None) -> None:
     GroupAdmin(ours.failover, None, None).drain(group, grace)
 
@@ -60,17 +78,17 @@ async def restart(ours: Fleet, group: int) -> None:
 # ---- weights ---------------------------------------------------------------------------------------------------------
 
 
-async def test_worker_that_returns_with_the_old_weights_is_withheld_until_it_is_updated(fleet, caplog) -> None:
+async def test_worker_that_returns_with_the_old_weights_is_avoided_until_it_is_updated(fleet, caplog) -> None:
     async with fleet() as ours:
         await update(ours, 0, 1)
         await restart(ours, 0)
         assert [await ours.ask(tokens=2) for _ in range(6)] == [RIGHT] * 6 and ours.tries == [0, 6]
         status = ours.failover.worker_groups.snapshot()[0]
-        assert (status["state"], differing(ours)) == ("draining", [0])
+        assert (status["state"], differing(ours), outdated(ours)) == ("ready", [0], [0])
         assert "serves m (weight version default)" in status["cause"] and status["cause"] in caplog.text
         await update(ours, 0)
-        await eventually(lambda: ours.serving == [0, 1])
         assert not differing(ours) and not ours.failover.worker_groups.snapshot()[0]["cause"]
+        assert [await ours.ask(tokens=2) for _ in range(2)] == [RIGHT] * 2 and ours.tries == [1, 7]
 
 
 async def test_operator_readmits_a_worker_but_not_by_ending_the_drain_of_its_restart(fleet) -> None:
@@ -79,44 +97,65 @@ async def test_operator_readmits_a_worker_but_not_by_ending_the_drain_of_its_res
         drain(ours, 0, 0.0)
         await restart(ours, 0)
         drain(ours, 0, None)
-        assert ours.serving == [1]
+        assert outdated(ours) == [0]
         drain(ours, 0, None)
-        assert ours.serving == [0, 1] and differing(ours) == [0]
+        assert not outdated(ours) and differing(ours) == [0]
+        marks = marks_of_responses(ours)
+        assert [await ours.ask(tokens=2) for _ in range(2)] == [RIGHT] * 2 and ours.tries == [1, 1]
+        assert marks == [set(), set()]
         await restart(ours, 0)
-        assert ours.serving == [1]
+        assert outdated(ours) == [0]
 
 
-@pytest.mark.slow
-async def test_outdated_worker_serves_only_while_no_other_does(fleet) -> None:
-    async with fleet() as ours:
-        await update(ours, 0, 1)
-        await restart(ours, 0)
-        drain(ours, 1, 0.0)
-        assert ours.serving == [0]
-        drain(ours, 1, None)
-        stream = await ours.begin()
-        assert ours.tries == [0, 1]
-        await ours.workers[1].die()
-        assert await stream == RIGHT and ours.tries == [1, 1]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("count", "restarted", "withheld"), [(3, 2, 1), (5, 2, 1), (6, 4, 2)])
-async def test_at_most_a_third_of_the_workers_is_withheld(fleet, count: int, restarted: int, withheld: int) -> None:
+@pytest.mark.parametrize(("count", "restarted"), [(3, 2), pytest.param(6, 2, marks=pytest.mark.slow)])
+async def test_no_outdated_worker_serves_unmarked_when_current_ones_crash(fleet, count: int, restarted: int) -> None:
     async with fleet(count) as ours:
         await update(ours, *range(count))
         for group in range(restarted):
             await restart(ours, group)
-        await eventually(lambda: len(ours.serving) == count - withheld)
-        assert differing(ours) == [*range(restarted)]
+        marks = marks_of_responses(ours)
+        for group in range(restarted, count):
+            assert outdated(ours) == [*range(restarted)]
+            assert [await ours.ask(tokens=2) for _ in range(count)] == [RIGHT] * count
+            await ours.workers[group].die()
+            await eventually(lambda: group not in ours.serving)  # noqa: B023
+        assert not any(ours.tries[:restarted]) and not any(marks)
+        assert await ours.ask(tokens=2) == RIGHT and marks[-1] == {"outdated_weights"}
 
 
-async def test_flag_lets_an_outdated_worker_serve_and_it_is_still_reported(fleet) -> None:
-    async with fleet(outdated_workers="serve") as ours:
-        await update(ours, 0, 1)
-        await restart(ours, 0)
-        await eventually(lambda: ours.serving == [0, 1])
-        assert differing(ours) == [0]
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["rollback", "scale-up"])
+async def test_outdated_workers_keep_the_current_ones_from_overload(fleet, change: str) -> None:
+    """Each worker runs two requests at once, and the load needs all 16."""
+    async with fleet(16, {"max_running_requests": 2}) as ours:
+
+        async def most_requests_on_a_worker() -> int:
+            before = ours.tries
+            for worker in ours.workers:
+                worker.hangs = True
+            results = [ours.ask(tokens=2) for _ in range(32)]
+            await eventually(lambda: sum(len(worker.jobs) for worker in ours.workers) == 32)
+            for worker in ours.workers:
+                worker.hangs = False
+            assert await asyncio.gather(*results) == [RIGHT] * 32
+            return max(now - earlier for now, earlier in zip(ours.tries, before, strict=True))
+
+        if change == "rollback":
+            await update(ours, *range(16))
+            for group in range(16):
+                await restart(ours, group)
+                assert outdated(ours) == ([*range(group + 1)] if group < 15 else [])
+                if group in (0, 7, 14, 15):
+                    assert await most_requests_on_a_worker() == 2
+        else:
+            for worker in ours.workers[2:]:
+                await worker.die()
+            await eventually(lambda: ours.serving == [0, 1])
+            await update(ours, 0, 1)
+            for worker in ours.workers[2:]:
+                await worker.start()
+            await eventually(lambda: len(ours.serving) == 16)
+            assert outdated(ours) == [*range(2, 16)] and await most_requests_on_a_worker() == 2
 
 
 async def test_restart_behind_a_proxy_is_noticed_although_no_poll_fails(fleet) -> None:
@@ -125,10 +164,87 @@ async def test_restart_behind_a_proxy_is_noticed_although_no_poll_fails(fleet) -
         replacement = await StandIn().start()
         try:
             ours.proxies[0].point_at(replacement.url)
-            await eventually(lambda: ours.serving == [1])
+            await eventually(lambda: outdated(ours) == [0])
             assert differing(ours) == [0] and not ours.failovers
         finally:
             await replacement.die()
+
+
+async def test_cut_stream_is_not_sent_again_to_its_worker_once_that_has_other_weights(fleet) -> None:
+    async with fleet(1, {"weight_version": "v1"}) as ours:
+        stream = await ours.begin(tokens=10_000)
+        ours.workers[0].hangs = True
+        await asyncio.sleep(0.1)  # for the tokens that are on their way
+        await update(ours, 0)
+        ours.workers[0].break_answers()
+        assert "weights on which it began" in (await stream).message and ours.tries == [1]
+
+
+async def test_stream_gets_no_token_of_an_update_for_which_its_resume_has_waited(fleet) -> None:
+    async with fleet(2, {"weight_version": "v1"}) as ours:
+        stream = await ours.begin(tokens=10_000)
+        ours.workers[1].hangs = True
+        await ours.workers[0].die()
+        await eventually(lambda: ours.workers[1].jobs)
+        ours.workers[1].update_weights("/models/new", "v2")
+        ours.workers[1].hangs = False
+        assert "weights on which it began" in (await stream).message
+
+
+# ---- probes of the weights -------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("shift", "expected"), [(0.0, set()), (0.05, {"unknown_weights"}), (3.0, None)])
+async def test_probe_of_a_worker_that_joins_decides_about_a_failover_to_it(fleet, shift: float, expected) -> None:
+    async with fleet() as ours:
+        ours.workers[1].logprob_shift = shift
+        await restart(ours, 1)
+        marks = marks_of_responses(ours)
+        stream = await ours.begin()
+        await ours.workers[0].die()
+        if expected is None:
+            assert (await stream).status == 500 and ours.tries == [1, 0]
+        else:
+            assert await stream == RIGHT and marks == [expected]
+
+
+@pytest.mark.parametrize("info", [{}, {"enable_memory_saver": True}], ids=["updated", "may sleep"])
+async def test_worker_that_a_trainer_drives_is_probed_only_while_clients_generate(fleet, monkeypatch, info) -> None:
+    monkeypatch.setattr(weights_probe, "POLL_INTERVAL_S", 0.01)
+    async with fleet(2, info) as ours:
+        await update(ours, 0, 1)
+        await asyncio.sleep(0.2)
+        assert [worker.weights_probes for worker in ours.workers] == [0 if info else weights_probe.RUNS] * 2
+        one, other = (known(ours, group).lifecycle for group in (0, 1))
+        assert one.identity.compare(other.identity) is Match.UNKNOWN
+        stream = await ours.begin(tokens=10_000)
+        await eventually(lambda: one.identity.compare(other.identity) is Match.EQUAL)
+        stream.cancel()
+
+
+async def test_start_of_a_worker_shows_an_update_of_the_others_that_had_no_version(fleet, monkeypatch) -> None:
+    for name in ("POLL_INTERVAL_S", "MIN_INTERVAL_S", "RENEWAL_INTERVAL_S"):
+        monkeypatch.setattr(weights_probe, name, 0.001)
+    async with fleet() as ours:
+        ours.workers[0].logprob_shift = 3.0
+        await restart(ours, 1)
+        stream = await ours.begin(tokens=10_000)
+        await eventually(lambda: known(ours, 0).lifecycle.identity.differs_from(known(ours, 1).lifecycle.identity))
+        stream.cancel()
+
+
+async def test_probe_that_may_be_crashing_its_worker_is_given_up(fleet) -> None:
+    async with fleet() as ours:
+        worker = ours.workers[0]
+        await worker.die()
+        await eventually(lambda: ours.serving == [1])
+        worker.weights_probes, worker.breaks_at_probe = 0, True
+        await worker.start()
+        await eventually(lambda: ours.serving == [0, 1])
+        assert known(ours, 0).broken_probes == weights_probe.MAX_BROKEN_PROBES
+        probes = worker.weights_probes
+        await restart(ours, 0)
+        assert worker.weights_probes == probes > 0
 
 
 # ---- adapters --------------------------------------------------------------------------------------------------------

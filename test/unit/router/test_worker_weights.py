@@ -177,7 +177,3 @@ def test_first_weights_are_remembered_after_thousands_of_updates(workers: Worker
         workers.update(0, 1, 2, to=Weights("/old", str(step)))
     workers.start(3)
     assert workers.differing == {3: True} and len(workers.histories[0].left) == weights.MAX_EARLIER_WEIGHTS
-
-
-def test_limit_is_a_third_of_the_workers_or_one_of_two() -> None:
-    assert [weights.max_withheld(count) for count in (1, 2, 3, 5, 6, 100)] == [0, 1, 1, 1, 2, 33]

@@ -16,6 +16,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import Call, InFlight
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.takeover_state import TakeoverState
+from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable import messages
@@ -41,7 +42,7 @@ NOT_CARRIED = {
     "it is about the current attempt, and the new frontend begins another one": """
         Entry: attempt started had_token is_progress_presumed
         SglangRequest: cause cached_tokens_on_group found_group_full begun_at recomputed_now worker_meta writer
-        SglangRequest: _replayed
+        SglangRequest: _replayed ran_on
         Call: begun
     """,
     "it is about the lost frontend's queues, clock or names of replicas, and only steers placement": """
@@ -68,7 +69,7 @@ NOT_CARRIED = {
 
 #: no field has its default
 STATE = TakeoverState(
-    weights_id="w",
+    identity=WeightsIdentity(label="v2", fingerprint="w"),
     cached_tokens=7,
     correct_drafts=[0, 2],
     redirects=2,

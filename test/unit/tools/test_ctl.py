@@ -83,8 +83,8 @@ class Fake:
             if int(number) in self.dies:
                 group.update(state="down")
         elif action == "undrain":
-            stays_withheld = group.get("weights_differ") and group.get("grace_left_s") is not None
-            group.update(state="draining" if stays_withheld else "ready", grace_left_s=None)
+            stays_outdated = group.get("weights_outdated") and group.get("grace_left_s") is not None
+            group.update(state="ready", grace_left_s=None, weights_outdated=stays_outdated)
         elif group["state"] == "down":
             return 409, {"error": {"message": "it is down", "code": 409}}
         else:
@@ -264,12 +264,12 @@ def test_drain_and_undrain(fake: Fake) -> None:
     assert unknown.returncode == 1 and "there is no group 7; known groups: 0, 1" in unknown.stderr
 
 
-def test_undrain_says_that_a_worker_stays_withheld_and_readmits_it_the_next_time(fake: Fake) -> None:
-    fake.groups[0].update(state="draining", grace_left_s=0.0, weights_differ=True, cause="it serves /old")
-    with pytest.raises(CommandError, match="gets no requests: it serves /old"):
+def test_undrain_says_that_a_worker_stays_outdated_and_readmits_it_the_next_time(fake: Fake) -> None:
+    fake.groups[0].update(state="draining", grace_left_s=0.0, weights_outdated=True, cause="it serves /old")
+    with pytest.raises(CommandError, match="is outdated: it serves /old"):
         moves(fake, []).undrain(0)
     moves(fake, []).undrain(0)
-    assert fake.groups[0]["state"] == "ready"
+    assert not fake.groups[0]["weights_outdated"]
 
 
 def test_each_command_has_its_own_default_grace_period(fake: Fake) -> None:

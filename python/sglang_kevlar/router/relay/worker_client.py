@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any, NoReturn, TypeAlias
@@ -37,6 +38,8 @@ _GENERATION_PATHS = ("/generate", "/v1/completions", "/v1/chat/completions")
 _TOKENIZER_PATHS = ("/v1/tokenize", "/tokenize", "/v1/detokenize", "/detokenize", "/v1/messages/count_tokens")
 #: The Responses API sends these before the request is queued.
 _OPENING_EVENTS = (b"event: response.created\n", b"event: response.in_progress\n")
+#: In the events of the native routes. It cannot match inside a JSON string.
+_WEIGHT_VERSION = re.compile(rb'"weight_version": ?("(?:[^"\\]|\\.)*")')
 
 
 class WorkerClient:
@@ -181,6 +184,8 @@ class WorkerClient:
                 raise ConnectionAbortedError("the attempt is fenced")
             if outputs or not events.startswith(_OPENING_EVENTS) or events.count(b"\nevent: ") > 1:
                 if not outputs:
+                    if (version := _WEIGHT_VERSION.search(events)) is not None:
+                        self._channel.check_label(self._rid, parsed(version[1]))
                     self.on_first_output()
                 outputs += 1
                 self._channel.tokens += 1

@@ -64,6 +64,11 @@ class ModelInfo(msgspec.Struct, frozen=True):
             return msgspec.convert(content, cls) if status == 200 else None
         return None
 
+    def label(self, info: ServerInfo) -> str:
+        """The weight version; empty if there is none. ``info`` has that with which the worker started."""
+        versions = self.weight_version, info.get("weight_version")
+        return next((version for version in versions if isinstance(version, str)), "")
+
     def has_architecture_of(self, other: ModelInfo) -> bool:
         """Also true if one of the two does not say."""
         is_known = self.architectures is not None and other.architectures is not None
@@ -138,6 +143,8 @@ class ModelWatch:
         self._sampled_at = -math.inf
         #: as of the last probe
         self._model = model
+        #: the path and the version in the last response to any request for ``/model_info``
+        self._weights = model.model_path, model.weight_version
         #: set from a poll that differs from `_model` until a probe has explained that
         self._is_probe_due = False
         #: Whether that probe waits, because the worker is shutting down or warming up.
@@ -145,6 +152,11 @@ class ModelWatch:
         self._polled_change = asyncio.Event()
         #: Why the worker should get no new requests; empty if it should.
         self.suspicion = ""
+
+    def shows_other_weights(self, polled: ModelInfo) -> bool:
+        """Whether the worker has been updated or restarted since the last call."""
+        before, self._weights = self._weights, (polled.model_path, polled.weight_version)
+        return self._weights != before
 
     def on_poll(self, polled: ModelInfo) -> None:
         if polled != self._polled[-1]:

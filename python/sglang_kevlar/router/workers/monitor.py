@@ -114,6 +114,7 @@ class WorkerMonitor:
         #: Chooses each request's DP rank; None leaves that to the worker.
         self.ranks = DpRankChoice(facts.ranks, args) if args.dp_aware and facts.ranks > 1 else None
         self.channel: WorkerChannel | None = None
+        self.on_weights_changed: Callable[[], None] = lambda: None
         #: Why the worker should get no new requests; empty if it should.
         self.unready = ""
         #: Monotonic time since which generation is paused; None if it is not.
@@ -349,6 +350,7 @@ class WorkerMonitor:
             status, content = await self.http.ask(*MODEL_INFO_PATHS, seconds=POLL_TIMEOUT_S)
             if may_be_blocked(status, content):
                 if (failure := await health.server_info_failure(self.http, POLL_TIMEOUT_S)) is None:
+                    self._note_weights(None)
                     return _Reply()
                 status, content = failure, None
         except OSError as error:
@@ -362,9 +364,17 @@ class WorkerMonitor:
             return _Reply(is_throttled=True)
         if (model := ModelInfo.of(status, content)) is None:
             return _Reply(f"{url} returned status {status}, and not as SGLang does", is_from_proxy=True)
-        if isinstance(model.weight_version, str):
-            self._worker.lifecycle.identify(label=model.weight_version)
+        self._note_weights(model)
         return _Reply(model=model)
+
+    def _note_weights(self, model: ModelInfo | None) -> None:
+        """``model``: None if a proxy does not forward ``/model_info``."""
+        if (channel := self.channel) is None:
+            return
+        channel.is_label_polled = model is not None
+        if model is not None and self._model_watch.shows_other_weights(model):
+            channel.lifecycle.change_weights(model.label(self.facts.info))
+            self.on_weights_changed()
 
     def _judge_scheduler(self, channel: WorkerChannel, poll: WorkerPoll, now: float) -> Loss | None:
         """Act on what a poll shows of the worker's scheduler. Returns the loss if the scheduler hangs."""

@@ -173,13 +173,15 @@ class PdPairs:
         """
         body, tokens, blocks = prefill.body, prefill.prompt_tokens, prefill.blocks
         partners = self._partners_with_adapter(decode, body) or decode.partners
+        partners = {each for each in partners if _may_have_weights_of(each, decode)}
         largest = max((each.max_context_tokens for each in partners if each.serves), default=0)
         loads = self._router.with_weights(decode.weights).values()
         fitting = {each for each in partners if each.max_context_tokens >= min(tokens, largest)}
         demand = Demand(Cause.ARRIVAL, tokens, 0, blocks)
         group = self._router.choose(demand, (load for load in loads if load.lifecycle in fitting))
         if group is None:
-            raise FaultError(queue_full("no ready prefill worker can transfer KV to its decode worker", is_outage=True))
+            why = "no ready prefill worker can transfer KV to its decode worker, and has the same weights"
+            raise FaultError(queue_full(why, is_outage=True))
         worker, bootstrap = self._channels[group], _bootstrap_fields(self._channels[group])
         # A DP rank that the client chose applies to the decode worker.
         request = {name: value for name, value in body.items() if name not in _DECODE_ONLY_FIELDS}
@@ -214,6 +216,12 @@ class PdPairs:
         finally:
             if waits():
                 prefilling.cancel()
+
+
+def _may_have_weights_of(prefill: GroupLifecycle, decode: GroupLifecycle) -> bool:
+    """Only the decode worker decides whether a response is marked as outdated."""
+    is_behind = prefill.known.is_outdated and not decode.known.is_outdated
+    return not is_behind and not prefill.identity.differs_from(decode.identity)
 
 
 def _bootstrap_fields(prefill: PdChannel) -> dict[str, Any]:

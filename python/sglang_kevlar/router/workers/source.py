@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 from urllib.parse import urlsplit
 
 from sglang_kevlar.config.plan import KevlarArgs
@@ -21,6 +21,7 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
+from sglang_kevlar.core.weights_identity import Probe, WeightsIdentity
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.workers import health
 from sglang_kevlar.router.workers.adapters import add_listed_adapters
@@ -51,6 +52,7 @@ from sglang_kevlar.router.workers.table import (
     WorkerAddress,
 )
 from sglang_kevlar.router.workers.weights import Sighting
+from sglang_kevlar.router.workers.weights_probe import WeightsProbes
 from sglang_kevlar.router.workers.worker_channel import WorkerChannel, WorkerEpoch
 
 logger = logging.getLogger(__name__)
@@ -65,6 +67,7 @@ class _Probed(NamedTuple):
     facts: ServerFacts
     model: ModelInfo
     adapters: set[str]
+    weights: Probe | None = None
 
 
 class ExternalWorkers(GroupSource):
@@ -87,6 +90,8 @@ class ExternalWorkers(GroupSource):
         self._args, self._open_channel = args, open_channel
         self.pairs = PdPairs(args, lambda lifecycle: self.act([GroupChanged(lifecycle.group, lifecycle.epoch)]))
         self._tasks: dict[ExternalWorker, asyncio.Task[None]] = {}
+        self._weights_probes = WeightsProbes(self._ready_channels)
+        self._probing: asyncio.Task[NoReturn] | None = None
         #: The model of the frontend's own worker groups, in the format of ``/server_info``; None if there are none.
         self.own_model: ServerInfo | None = None
         #: The facts of the worker that joined last.
@@ -102,12 +107,15 @@ class ExternalWorkers(GroupSource):
         self.drainer: Drainer | None = None
 
     def start(self) -> None:
+        self._probing = asyncio.get_running_loop().create_task(self._weights_probes.run())
         for g in self.table.groups.values():
             self._start_watch(g)
 
     def close(self) -> None:
         for task in self._tasks.values():
             task.cancel()
+        if self._probing is not None:
+            self._probing.cancel()
         self.pairs.close()
 
     def _start_watch(self, g: ExternalWorker) -> None:
@@ -175,6 +183,10 @@ class ExternalWorkers(GroupSource):
         """The facts of a worker that has been ready at least once."""
         return self._monitors[worker.id].facts
 
+    def _ready_channels(self) -> list[WorkerChannel]:
+        channels = (monitor.channel for monitor in self._monitors.values())
+        return [channel for channel in channels if channel is not None and channel.lifecycle.is_ready]
+
     # ---- one worker ------------------------------------------------------------------------------------------------
 
     async def _watch(self, g: ExternalWorker) -> None:
@@ -186,7 +198,10 @@ class ExternalWorkers(GroupSource):
                 why = f"the worker {await connection_error(http, error)}"
                 if g.unreachable_since is None:
                     logger.warning("Not routing to %s: %s", g.url, why)
+                role = g.role
                 self.table.mark_unreachable(g, why, clock.monotonic())
+                if g.role != role:
+                    self._compare_weights()
             else:
                 g.unreachable_since = None
                 try:
@@ -231,6 +246,11 @@ class ExternalWorkers(GroupSource):
                 g, f"the worker serves {facts.model_path}, but this frontend's groups serve {own['model_path']}"
             )
             return None
+        if not first_difference(facts, self._other_ready_workers(g)):
+            try:
+                probed = probed._replace(weights=await self._weights_probes.at_join(g, http, facts))
+            except OSError:
+                return None
         if not self._other_ready_workers(g) and (before := self.last_joined) is not None:
             difference = facts.difference(before)
             if difference or facts.model_path != before.model_path:
@@ -252,7 +272,7 @@ class ExternalWorkers(GroupSource):
             self.on_change()
 
     def _compare_weights(self, events: Sequence[Event] = ()) -> None:
-        """Pass on ``events`` after the comparison, so that an outdated worker that joins gets no request."""
+        """Pass on ``events`` after the comparison, so that a worker that joins is known to be outdated in time."""
         changed = self.table.compare_weights()
         for g in changed:
             if g.weights_differ:
@@ -303,6 +323,9 @@ class ExternalWorkers(GroupSource):
         events = self.table.answers(g, facts, began := clock.monotonic())
         lifecycle = g.lifecycle
         lifecycle.adapters = probed.adapters
+        lifecycle.identity = WeightsIdentity(label=model.label(facts.info), probe=probed.weights)
+        monitor.on_weights_changed = partial(self._weights_probes.on_changed, g)
+        self._weights_probes.on_joined(g)
         self.table.observe_weights(g, Sighting.of(model, facts.info), begins_epoch=True)
         self.act(events)
         detectors = (

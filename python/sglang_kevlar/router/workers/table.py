@@ -6,6 +6,7 @@ comes back at the same address begins a new epoch. This module must stay importa
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from itertools import count
 
@@ -27,7 +28,6 @@ from sglang_kevlar.router.workers.weights import (
     Sighting,
     WeightsHistory,
     differences,
-    max_withheld,
     note_update,
 )
 
@@ -60,6 +60,7 @@ def addresses_from_flags(args: KevlarArgs, key: str | None) -> list[WorkerAddres
 
 class ExternalWorker(KnownGroup):
     exact = False
+    is_supervised = False
 
     def __init__(self, group: int, named: WorkerAddress, args: KevlarArgs) -> None:
         super().__init__(group, "active", args)
@@ -79,6 +80,11 @@ class ExternalWorker(KnownGroup):
         self.weights = WeightsHistory()
         #: How its weights differ from the others' since its restart; None if they do not.
         self.difference: Difference | None = None
+        #: For `weights_probe`: when its last probe began, and when the next may (monotonic time; infinite if none is
+        #: due). And how many probes in a row have lost their connection.
+        self.probed_at = -math.inf
+        self.probe_due_at = math.inf
+        self.broken_probes = 0
         self.on_readmitted: Callable[[], None] = lambda: None
         #: How long the worker gets no requests after the frontend has fenced it.
         self.backoff = Backoff(args.restart_backoff, args.restart_backoff_max)
@@ -92,7 +98,7 @@ class ExternalWorker(KnownGroup):
         return self.url
 
     def readmit(self) -> None:
-        if self.is_last_resort:
+        if self.is_outdated:
             self.weights.is_readmitted = True
             self.on_readmitted()
 
@@ -102,8 +108,11 @@ class ExternalWorker(KnownGroup):
         if self.difference is None:
             return ""
         report = f"since its restart it serves {self.weights.current}, and others serve {self.difference.theirs}"
-        if self.is_last_resort:
-            report += f". It is withheld while they serve: update it, or readmit it with `ctl undrain {self.id}`"
+        if self.is_outdated:
+            report += (
+                ". It gets only the requests that they cannot start soon, and its responses are marked: update it, or "
+                f"readmit it with `ctl undrain {self.id}`"
+            )
         return report
 
 
@@ -154,22 +163,25 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
             note_update(left, running, away)
 
     def compare_weights(self) -> list[ExternalWorker]:
-        """Find the workers whose weights differ since a restart, and withhold the outdated ones within the limit.
+        """Find the workers whose weights differ since a restart, and the outdated ones among them.
 
-        Returns the workers for which either has changed.
+        Returns the workers for which either has changed. An updated worker still counts while it is expected back, or
+        its crash would make the outdated ones current just as its requests come to them.
         """
-        running = {g.id: g for g in self.groups.values() if g.lifecycle.is_ready}
-        found = differences({group: g.weights for group, g in running.items()})
-        outdated = [running[group] for group, difference in found.items() if difference.is_outdated]
-        outdated = [g for g in outdated if not g.weights.is_readmitted and self._args.outdated_workers == "withhold"]
-        outdated.sort(key=lambda g: (not g.is_last_resort, g.id))  # a worker that is withheld stays so
-        withheld = set(outdated[: max_withheld(len(running))])
+        found = differences(
+            {
+                g.id: g.weights
+                for g in self.groups.values()
+                if g.lifecycle.is_ready or (g.role == "active" and g.weights.left)
+            }
+        )
         changed = []
         for g in self.groups.values():
-            g.difference = found.get(g.id)
-            state = g.difference is not None, g in withheld
-            if state != (g.weights_differ, g.is_last_resort):
-                g.weights_differ, g.is_last_resort = state
+            g.difference = found.get(g.id) if g.lifecycle.is_ready else None
+            is_outdated = g.difference is not None and g.difference.is_outdated and not g.weights.is_readmitted
+            state = g.difference is not None, is_outdated
+            if state != (g.weights_differ, g.is_outdated):
+                g.weights_differ, g.is_outdated = state
                 changed.append(g)
         return changed
 

@@ -150,8 +150,3 @@ def differences(running: Mapping[int, WeightsHistory]) -> dict[int, Difference]:
             elif ahead is not None and are_left and not is_mix_intended:
                 found[group] = Difference(ahead, is_outdated=True)
     return found
-
-
-def max_withheld(running: int) -> int:
-    """So many of the ``running`` workers may be withheld. It bounds the capacity that a wrong guess costs."""
-    return 1 if running == 2 else running // 3

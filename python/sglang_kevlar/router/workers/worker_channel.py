@@ -88,8 +88,10 @@ class WorkerChannel(QueuedChannel):
         self.server, self.http, self.pairs = epoch.facts, epoch.http, epoch.pairs
         self.is_alive, self._ranks = epoch.is_alive, epoch.ranks
         self._is_replaced_by_proxy = epoch.is_replaced_by_proxy
-        # ``/server_info`` may have the version with which the worker started. Each poll corrects that.
-        self.lifecycle.identify(label=self.server.info.get("weight_version") or "")
+        #: Whether polls keep the label of the worker's weights up to date.
+        self.is_label_polled = True
+        #: For each request, that label when the core last let the request go here.
+        self._labels: dict[str, str] = {}
         self._runs: dict[str, asyncio.Task[None]] = {}
         #: The keys in `_runs` that are no client's request, see `ChannelTask.is_request`.
         self._own_runs: dict[str, AttemptBudget] = {}
@@ -143,6 +145,11 @@ class WorkerChannel(QueuedChannel):
     @property
     def runs_model(self) -> bool:
         return any(rid not in self.questions for rid in self._runs)
+
+    @property
+    def generates(self) -> bool:
+        """Whether a client's request generates here."""
+        return bool(self._watches)
 
     def set_loads(self, report: Any) -> None:
         """``report``: the member ``loads`` of the worker's ``/v1/loads``. Raises msgspec.ValidationError."""
@@ -211,6 +218,7 @@ class WorkerChannel(QueuedChannel):
     def _start(self, rid: str, coroutine: Coroutine[Any, Any, None]) -> None:
         task = self._runs[rid] = asyncio.get_running_loop().create_task(coroutine)
         task.add_done_callback(lambda _: self._forget(rid))
+        self._labels[rid] = self.lifecycle.identity.label
         self._most_running = max(self._most_running, self.running)
 
     def _cancel(self, abort: Abort) -> list[str]:
@@ -227,6 +235,7 @@ class WorkerChannel(QueuedChannel):
     def _forget(self, rid: str) -> None:
         self._runs.pop(rid, None)
         self._own_runs.pop(rid, None)
+        self._labels.pop(rid, None)
         self.prompt_tokens.pop(rid, None)
         self.with_media.discard(rid)
         self.questions.discard(rid)
@@ -280,6 +289,15 @@ class WorkerChannel(QueuedChannel):
         if sender is Sender.PROXY or (sender is Sender.UNCERTAIN and await self._is_replaced_by_proxy()):
             raise faults.FaultError(faults.of_proxy(status, self.http.url))
 
+    def check_label(self, rid: str, version: object) -> None:
+        """Raises FaultError if the first output of a resumed response has another weight version than it began with.
+
+        No poll shows an update before it is done, and the request may have waited for that.
+        """
+        expected = self._labels.get(rid)
+        if self.is_label_polled and expected and isinstance(version, str) and version != expected:
+            raise faults.FaultError(faults.broken(f"{self.http.url} now has weight version {version}, not {expected}"))
+
     async def ask(
         self, path: str, body: Mapping[str, Any], headers: bytes, timeout_s: float | None = None
     ) -> tuple[int, Any]:
@@ -308,6 +326,8 @@ class WorkerChannel(QueuedChannel):
             if (task := self._runs.pop(rid, None)) is not None:
                 task.cancel()
             raise asyncio.CancelledError
+        if rid in self._labels:
+            self._labels[rid] = self.lifecycle.identity.label
         if step is Step.WAIT:
             await self._wait_for_capacity(rid)
         return self._shorten(rid, fault) if step is Step.SHORTEN else step is not Step.PASS_ON

@@ -7,6 +7,7 @@ versions ignore them, whereas they would refuse a new field in a peer's message.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 import msgspec
 from sglang.srt.managers.io_struct import BatchStrOutput, BatchTokenIDOutput
@@ -18,7 +19,7 @@ from sglang_kevlar.server.response_sink import BatchOutput
 from sglang_kevlar.streams.resumable.progress import Progress
 from sglang_kevlar.upstream.adapter import outputs_api
 
-#: begins the output's request id, whose rest is `TakeoverState.weights_id`
+#: begins the output's request id, whose rest is the fingerprint in `TakeoverState.identity`
 _WEIGHTS_ID_PREFIX = "weights id "
 #: begins the output's ``http_worker_ipcs``, whose rest is the JSON of the fields that the output has nowhere else
 _STATE_PREFIX = "takeover state "
@@ -51,9 +52,11 @@ def read(message: bytes) -> tuple[BatchStrOutput | BatchTokenIDOutput, TakeoverS
 
 
 def _with_state(output: BatchOutput, state: TakeoverState) -> BatchOutput:
-    rest = msgspec.structs.replace(state, weights_id="", cached_tokens=0, correct_drafts=[])
+    identity = replace(state.identity, fingerprint="")
+    rest = msgspec.structs.replace(state, identity=identity, cached_tokens=0, correct_drafts=[])
     encoded = None if rest == TakeoverState() else [_STATE_PREFIX + msgspec.json.encode(rest).decode()]
-    return msgspec.structs.replace(output, rids=[_WEIGHTS_ID_PREFIX + state.weights_id], http_worker_ipcs=encoded)
+    rids = [_WEIGHTS_ID_PREFIX + state.identity.fingerprint]
+    return msgspec.structs.replace(output, rids=rids, http_worker_ipcs=encoded)
 
 
 def _state_of(output: BatchOutput) -> TakeoverState:
@@ -65,7 +68,7 @@ def _state_of(output: BatchOutput) -> TakeoverState:
     drafts = output.spec_correct_drafts_histogram
     return msgspec.structs.replace(
         rest,
-        weights_id=_after(_WEIGHTS_ID_PREFIX, output.rids),
+        identity=replace(rest.identity, fingerprint=_after(_WEIGHTS_ID_PREFIX, output.rids)),
         cached_tokens=outputs_api.cached_tokens(output, 0, 0),
         correct_drafts=drafts[0] if drafts else [],
     )

@@ -292,6 +292,8 @@ class ExternalWorkerChannel(WorkerChannel):
             if direct.take_event(data):
                 return None
             for event in reader.feed(data):
+                if rid in self.prompt_tokens and response.tokens and isinstance(event, Event) and event.output_ids:
+                    self.check_label(rid, event.meta_info.weight_version)
                 sink = direct.sink = direct.sink or self._shared.token_sink(self, rid)
                 if sink is not None and isinstance(event, Event) and response.give(event, sink):
                     self.tokens += len(event.output_ids)

@@ -1,0 +1,175 @@
+"""Takes the fingerprint of an external worker's weights (`core.weights_identity.Probe`), when it joins or changes.
+
+A probe is a request like any other, and a trainer expects none while it flushes the cache or has released the GPU's
+memory. So a worker that may be in a trainer's hands is probed only while clients generate through this router.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import uuid
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NoReturn
+
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.weights_identity import Match, Probe, WeightsIdentity
+from sglang_kevlar.integrity import known_answer
+from sglang_kevlar.integrity.comparison import scores_in
+from sglang_kevlar.integrity.probe import InconclusiveError
+from sglang_kevlar.integrity.scores import MIN_LOGPROB
+from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
+from sglang_kevlar.router.workers.http import WorkerHttp
+from sglang_kevlar.router.workers.server_info import ServerFacts
+from sglang_kevlar.router.workers.table import ExternalWorker
+from sglang_kevlar.router.workers.worker_channel import WorkerChannel
+
+logger = logging.getLogger(__name__)
+
+#: how often a probe asks, so that a difference between workers can be told from one worker's own noise
+RUNS = 2
+#: A worker that joins waits this long for its probe. After that it serves, and is probed later.
+JOIN_TIMEOUT_S = 3.0
+#: for a later probe, which may wait behind the requests of clients
+TIMEOUT_S = 60.0
+#: how often to check whether a probe that is due may begin
+POLL_INTERVAL_S = 0.25
+#: the least time between two later probes of a worker, and between two that nothing but another worker's start asks for
+MIN_INTERVAL_S = 5.0
+RENEWAL_INTERVAL_S = 60.0
+#: A worker is not probed any more once so many probes in a row have lost their connection: they may be crashing it.
+MAX_BROKEN_PROBES = 2
+#: the prompt for a worker without a tokenizer
+TOKEN_IDS = list(range(100, 164))
+
+
+class NotNowError(Exception):
+    """The worker is busy or paused, and may answer a later probe."""
+
+
+class WeightsProbes:
+    def __init__(self, channels: Callable[[], Iterable[WorkerChannel]]) -> None:
+        """``channels``: returns those of the workers that are ready."""
+        self._channels = channels
+        self._has_work = asyncio.Event()
+        self._running: dict[ExternalWorker, asyncio.Task[None]] = {}
+
+    async def at_join(self, worker: ExternalWorker, http: WorkerHttp, facts: ServerFacts) -> Probe | None:
+        """Probe a worker that is about to join. None: that is not possible, or has to happen later. Raises OSError."""
+        worker.probe_due_at = -math.inf
+        if facts.info.get("enable_memory_saver"):
+            return None
+        with suppress(NotNowError):
+            probe = await _take(worker, http, facts, JOIN_TIMEOUT_S)
+            worker.probe_due_at = math.inf
+            return probe
+        return None
+
+    def on_joined(self, worker: ExternalWorker) -> None:
+        """Renew the probes of the others: an update without a version changes nothing that a poll shows."""
+        worker.probed_at = clock.monotonic()
+        for channel in self._channels():
+            other = _worker_of(channel)
+            is_recent = worker.probed_at - other.probed_at < MIN_INTERVAL_S
+            if other.lifecycle.identity.probe is not None and not is_recent:
+                other.probe_due_at = min(other.probe_due_at, other.probed_at + RENEWAL_INTERVAL_S)
+        self._has_work.set()
+
+    def on_changed(self, worker: ExternalWorker) -> None:
+        worker.probe_due_at = -math.inf
+        self._has_work.set()
+
+    async def run(self) -> NoReturn:
+        try:
+            while True:
+                await self._has_work.wait()
+                await asyncio.sleep(POLL_INTERVAL_S)
+                self._begin_due_probes()
+        finally:
+            for task in self._running.values():
+                task.cancel()
+
+    def _begin_due_probes(self) -> None:
+        channels = [*self._channels()]
+        workers = {_worker_of(channel): channel for channel in channels}
+        if not self._running and all(worker.probe_due_at == math.inf for worker in workers):
+            self._has_work.clear()
+        elif any(channel.generates for channel in channels):
+            for worker, channel in workers.items():
+                is_due = worker.probe_due_at <= clock.monotonic() and worker not in self._running
+                if is_due and channel.lifecycle.serves:
+                    self._running[worker] = asyncio.get_running_loop().create_task(self._probe(worker, channel))
+
+    async def _probe(self, worker: ExternalWorker, channel: WorkerChannel) -> None:
+        lifecycle = channel.lifecycle
+        began_at = worker.probed_at = clock.monotonic()
+        try:
+            with suppress(NotNowError, OSError), channel.probing():
+                probe = await _take(worker, channel.http, channel.server, TIMEOUT_S)
+                if lifecycle.is_ready and not lifecycle.has_changed_weights_since(began_at):
+                    worker.probe_due_at = math.inf
+                    _record(channel, probe)
+            await asyncio.sleep(MIN_INTERVAL_S)
+        finally:
+            del self._running[worker]
+
+
+def _worker_of(channel: WorkerChannel) -> ExternalWorker:
+    worker = channel.lifecycle.known
+    assert isinstance(worker, ExternalWorker)
+    return worker
+
+
+def _record(channel: WorkerChannel, probe: Probe | None) -> None:
+    lifecycle = channel.lifecycle
+    if lifecycle.identity.probe is not None:
+        if lifecycle.identity.compare(WeightsIdentity(probe=probe)) is Match.EQUAL:
+            return
+        lifecycle.change_weights(lifecycle.identity.label)
+    lifecycle.identity = replace(lifecycle.identity, probe=probe)
+
+
+async def _take(worker: ExternalWorker, http: WorkerHttp, facts: ServerFacts, timeout_s: float) -> Probe | None:
+    """None if the worker cannot be probed. Raises NotNowError, OSError."""
+    generates_alone = not (facts.worker_type or facts.info.get("is_embedding") or facts.info.get("dllm_algorithm"))
+    if not generates_alone or worker.broken_probes >= MAX_BROKEN_PROBES:
+        return None
+    try:
+        async with asyncio.timeout(timeout_s):
+            runs = tuple([await _ask(http, facts, timeout_s) for _ in range(RUNS)])
+    except TimeoutError:
+        raise NotNowError from None
+    except OSError:
+        worker.broken_probes += 1
+        if worker.broken_probes == MAX_BROKEN_PROBES:
+            logger.warning("Probes of the weights of %s keep losing their connection, so it gets no more", http.url)
+        raise
+    except InconclusiveError as why:
+        logger.info("The weights of %s cannot be probed, so a failover from or to it is marked: %s", http.url, why)
+        return None
+    worker.broken_probes = 0
+    return Probe(runs) if len(set(map(len, runs))) == 1 else None
+
+
+async def _ask(http: WorkerHttp, facts: ServerFacts, timeout_s: float) -> tuple[float, ...]:
+    """Raises OSError, NotNowError, InconclusiveError."""
+    body: dict[str, Any] = {
+        "rid": f"{PROBE_RID_PREFIX}{uuid.uuid4().hex}",
+        "sampling_params": {"max_new_tokens": 1, "temperature": 0},
+        "return_logprob": True,
+        "logprob_start_len": 0,  # which bypasses the prefix cache
+        "log_metrics": False,
+    }
+    body |= {"input_ids": TOKEN_IDS} if facts.info.get("skip_tokenizer_init") else {"text": known_answer.PROMPT}
+    status, response = await http.ask("/generate", body=body, seconds=timeout_s)
+    if status in (429, 503):
+        raise NotNowError
+    if status != 200:
+        raise InconclusiveError(f"it refuses the probe with status {status}")
+    scores = scores_in(response)
+    if not scores.is_finite:
+        raise InconclusiveError("its logprobs are not numbers")
+    return tuple(min(0.0, max(logprob, MIN_LOGPROB)) for logprob in scores.prompt)
