@@ -254,7 +254,7 @@ def play(tmux: Tmux, recording: Recording, home: Path) -> None:
         raise SystemExit("no request is running any more; raise --tokens")
     tmux.run(f"kill -9 {victim['pids']['ranks'][0]}")
     time.sleep(1)
-    tmux.run("python -m sglang_kevlar.ctl failovers")
+    tmux.run(f"python -m sglang_kevlar.ctl failovers | cut -c-{COLUMNS}")
     time.sleep(READING_PAUSE_S)
     until(all_ready, START_TIMEOUT_S, "the killed group is back")
     tmux.run("python -m sglang_kevlar.ctl status")
