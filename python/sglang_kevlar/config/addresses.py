@@ -10,17 +10,22 @@ MAX_FRONTENDS = 16
 
 
 def split_address(text: str) -> tuple[str, int]:
-    """Split ``HOST:PORT`` or ``[V6]:PORT``. The host has no brackets. Raises ValueError."""
+    """Split ``HOST:PORT`` or ``[V6]:PORT``. The host has no brackets. Raises ValueError.
+
+    The brackets are optional, because a manifest writes ``$(POD_IP):PORT`` for both address families.
+    """
     message = f"must be HOST:PORT, got {text!r}"
+    host, _, port_text = text.rpartition(":")
+    netloc = join_address(host, port_text)
     try:
-        parts = urlsplit(f"//{text}")
-        host, port = parts.hostname, parts.port
+        parts = urlsplit(f"//{netloc}")
+        port = parts.port
     except ValueError:
-        raise ValueError(f"{message}; an IPv6 address needs brackets" if text.count(":") > 1 else message) from None
+        raise ValueError(message) from None
     # A URL may have more parts, such as a user or a path.
-    if not host or port is None or join_address(host, port).lower() != text.lower():
+    if not parts.hostname or port is None or join_address(parts.hostname, port).lower() != netloc.lower():
         raise ValueError(message)
-    return host, port
+    return host.strip("[]"), port  # in its own case, which matters in the name of a network interface
 
 
 def join_address(host: str, port: int | str) -> str:

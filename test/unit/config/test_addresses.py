@@ -9,7 +9,7 @@ from sglang_kevlar.config.addresses import join_address, split_address
 
 @pytest.mark.parametrize(
     ("text", "host", "port"),
-    [("host:5", "host", 5), ("*:0", "*", 0), ("[::1]:5", "::1", 5), ("[fe80::1%Eth0]:5", "fe80::1%Eth0", 5)],
+    [("enP2s0:5", "enP2s0", 5), ("*:0", "*", 0), ("[::1]:5", "::1", 5), ("[fe80::1%Eth0]:5", "fe80::1%Eth0", 5)],
 )
 def test_an_address_is_split_and_joined_again(text: str, host: str, port: int) -> None:
     assert split_address(text) == (host, port)
@@ -29,6 +29,5 @@ def test_anything_else_is_refused(text: str) -> None:
         split_address(text)
 
 
-def test_an_ipv6_address_without_brackets_is_explained() -> None:
-    with pytest.raises(ValueError, match="an IPv6 address needs brackets"):
-        split_address("fd00::1:7000")
+def test_a_pods_ipv6_address_needs_no_brackets() -> None:
+    assert split_address("fd00::1:7000") == ("fd00::1", 7000)
