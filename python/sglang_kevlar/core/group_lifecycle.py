@@ -100,7 +100,7 @@ class GroupLifecycle:
         self.connected_at = 0.0
         #: when the probation of its reset ends, as its supervisor has said (monotonic time; `core.recovery`)
         self.worn_until = -math.inf
-        #: whether the group has a switch for the reset; one of an older version has none
+        #: whether the group has a switch for the reset; an external worker has none
         self.knows_reset = False
         #: whether the group's weights may outlive its ranks in daemons of its own (`weights.daemons`)
         self.has_weight_daemons = False

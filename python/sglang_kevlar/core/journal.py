@@ -316,13 +316,11 @@ class Journal:
         """Another frontend, which was lost, had given ``tokens`` to the client. The request is on no group yet."""
         assert self._entries.get(entry.rid) is entry and entry.attempt is None
         entry.identity = entry.identity.followed_by(state.identity)
-        if not entry.delivered:
-            entry.cached_tokens = state.cached_tokens or entry.cached_tokens
-        entry.correct_drafts = state.correct_drafts or entry.correct_drafts
-        entry.redirects = max(entry.redirects, state.redirects)
+        self.note_reported(entry, state.cached_tokens, state.correct_drafts)
+        entry.redirects = state.redirects
         # The strikes that would refund these migrations are lost with their frontend.
         entry.uncounted_migrations = entry.redirects
-        entry.recomputed_tokens = max(entry.recomputed_tokens, state.recomputed_tokens)
+        entry.recomputed_tokens = state.recomputed_tokens
         self.add_marks(entry, state.marks)
         self.append_tokens(entry, tokens, recorded=True)
 

@@ -13,10 +13,7 @@ from sglang_kevlar.core.weights_identity import WeightsIdentity
 
 
 class TakeoverState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A request's state at one of its outputs. Each field is that of the same name in its `Entry`.
-
-    An older frontend records fewer fields, so a default means "unknown", and never replaces an earlier value.
-    """
+    """A request's state at one of its outputs. Each field is that of the same name in its `Entry`."""
 
     identity: WeightsIdentity = WeightsIdentity()
     cached_tokens: int = 0

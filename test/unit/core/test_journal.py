@@ -42,7 +42,7 @@ def test_wire_ids_are_never_used_twice_and_carry_the_incarnation(journal):
 def test_tokens_taken_over_from_a_failed_frontend_do_not_count_as_progress_of_an_attempt(journal):
     entry = journal.open("a", 10, 20)
     journal.take_over(entry, [1, 2], TakeoverState(cached_tokens=4))
-    journal.take_over(entry, [3], TakeoverState())
+    journal.take_over(entry, [3], TakeoverState(cached_tokens=4))
     assert entry.delivered.tolist() == [1, 2, 3] and entry.cached_tokens == 4
     assert not entry.started and not entry.had_token
 

@@ -18,9 +18,9 @@ from sglang_kevlar.kv.replication.payoff import Speeds
         ({PROMOTION_TOKEN_S: Speeds(promotion_s=2e-5).expected_promotion_s(6000)}, 100),
         ({PROMOTION_TOKEN_S: Speeds(promotion_s=6e-4).expected_promotion_s(6000)}, 1000),
         ({PROMOTION_TOKEN_S: Speeds().expected_promotion_s(6000)}, 10),
-        ({"promotion_share": 0.1}, 500),
+        ({}, 500),
     ],
-    ids=["faster than a prefill", "slower, so the rank recomputes", "too little KV to be timed", "an older version"],
+    ids=["faster than a prefill", "slower, so the rank recomputes", "too little KV to be timed", "not reported"],
 )
 def test_stored_tokens_cost_the_time_of_their_promotion(info: dict[str, float], tokens: int) -> None:
     async def script(world: World) -> None:

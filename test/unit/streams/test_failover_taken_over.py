@@ -6,13 +6,16 @@ import asyncio
 from collections.abc import AsyncGenerator
 from typing import Any
 
+import msgspec
 import pytest
 
 from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq, str_batch
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.server.outcome import RequestOutcome
+from sglang_kevlar.streams.resumable import messages
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
 from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.messages import ResumedGenerateReqInput
@@ -23,7 +26,7 @@ NO_GROUP = (503, "it waited", "no_group", 5)
 def message(tokens: list[int], text: str, finished: Any = None, cached: int = 0, rid: str = "of another") -> bytes:
     batch = str_batch((rid, tokens, text, finished))
     outputs_api.set_cached_tokens(batch, 0, cached)
-    return wire.encode(batch)
+    return messages.encode(batch, TakeoverState(cached_tokens=cached))
 
 
 class Record:
@@ -72,7 +75,7 @@ def tokens_of(w: World, rid: str = "a") -> list[int]:
 def test_record_is_replayed_on_demand_and_the_request_then_resumes():
     async def script(w: World) -> None:
         await w.ready(0)
-        e = Endpoint([message([5], "x", cached=7)], [message([6], "y"), message([7], "z")])
+        e = Endpoint([message([5], "x", cached=7)], [message([6], "y", cached=7), message([7], "z", cached=7)])
         w.submit(outcome=e.outcome)
         await asyncio.sleep(0.1)
         assert not w.batches, "nobody wants it yet"
@@ -86,11 +89,8 @@ def test_record_is_replayed_on_demand_and_the_request_then_resumes():
         assert isinstance(sent, ResumedGenerateReqInput)
         assert sent.resume.output_ids.tolist() == [5, 6, 7]
         assert sent.resume.cached_tokens == 7 and sent.resume.input_logprobs_sent
-        # Recorded here again, message by message, with the id of the weights, which is unknown here.
-        again = [wire.decode_output(each) for each in e.progress.messages]
-        assert [(each.rids, list(outputs_api.tokens(each, 0))) for each in again] == [
-            (["weights id "], [n]) for n in (5, 6, 7)
-        ]
+        again = [messages.read(each) for each in e.progress.messages]
+        assert [list(outputs_api.tokens(each, 0)) for each, _ in again] == [[5], [6], [7]], "recorded here again"
         # The detokenizer sends its text from the start.
         await w.output(0, (w.wire(), [8], "xyz!", LENGTH))
         assert w.text["a"] == "xyz!" and tokens_of(w) == [5, 6, 7, 8] and not w.actor.dispatcher.in_flight
@@ -239,13 +239,18 @@ def test_adoption_respects_the_redirect_limit():
     play(script, KevlarArgs(worker_groups=2, max_redirects=0))
 
 
+def with_state(output: Any, state: dict[str, Any]) -> bytes:
+    return msgspec.msgpack.encode([wire.encode(output), state])
+
+
 @pytest.mark.parametrize(
     "recorded",
     [
         b"",
         b"\xc1",
-        wire.encode(AbortReq(rid="a")),
-        wire.encode(str_batch(("a", [1], "x", None), ("b", [1], "x", None))),
+        with_state(AbortReq(rid="a"), {}),
+        with_state(str_batch(("a", [1], "x", None), ("b", [1], "x", None)), {}),
+        with_state(str_batch(("a", [1], "x", None)), {"redirects": "many"}),
     ],
 )
 def test_corrupt_record_fails_only_its_request(recorded: bytes):

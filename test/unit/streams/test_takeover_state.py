@@ -6,12 +6,10 @@ import asyncio
 import dataclasses
 from typing import Any
 
-import msgspec
 import pytest
 
 from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.frontend_fakes import str_batch
-from sglang_kevlar.cluster import wire
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import Call, InFlight
 from sglang_kevlar.core.journal import Entry
@@ -174,30 +172,3 @@ def test_migrations_before_a_takeover_are_reported_but_not_counted_for_the_limit
         assert request.entry.redirects == 6 and w.requests(0) and not w.refusals()
 
     play(script, KevlarArgs(worker_groups=2, max_redirects=1))
-
-
-@pytest.mark.parametrize("ipcs", [None, [], [None], ["ipc:///tmp/tokenizer"]])
-def test_outputs_that_an_older_frontend_recorded_erase_no_mark(ipcs: Any) -> None:
-    older = msgspec.structs.replace(output(6), rids=["weights id w"], http_worker_ipcs=ipcs)
-
-    async def script(w: World) -> None:
-        request, _ = await taken_over(w, recorded(5, STATE), wire.encode(older))
-        assert request.takeover_state() == STATE and request.entry.delivered.tolist() == [5, 6]
-
-    play(script)
-
-
-def test_an_older_frontend_finds_the_output_and_the_weights_id_where_it_expects_them() -> None:
-    decoded = wire.decode_output(recorded(5, STATE))
-    older = msgspec.structs.replace(output(5), rids=["weights id w"], http_worker_ipcs=decoded.http_worker_ipcs)
-    assert wire.encode(decoded) == wire.encode(older)
-
-
-def test_a_newer_frontends_fields_are_ignored_and_a_damaged_state_is_refused() -> None:
-    def read(state: str) -> TakeoverState:
-        batch = msgspec.structs.replace(output(5), http_worker_ipcs=[f"takeover state {state}"])
-        return messages.read(wire.encode(batch))[1]
-
-    assert read('{"redirects": 2, "new": 1}').redirects == 2
-    with pytest.raises(wire.NotEncodableError, match="the request's state"):
-        read('{"redirects": "many"}')

@@ -169,8 +169,6 @@ def test_status_and_failovers_print_tables_and_json(fake: Fake) -> None:
     head, row = tables.format_failovers([{"refused": 5, "aborted": 7}]).splitlines()
     assert (row[head.index("ERRORS")], row[head.index("ABORTED")]) == ("5", "7")
     assert tables.format_failovers([]) == "none"
-    # An older server reports fewer fields.
-    assert "rank0" in tables.format_failovers([{"cause": "rank0 exited", "group": 0}])
 
 
 @pytest.mark.parametrize(("other", "differs"), [("sglang 0.5.23", True), ("", False), (None, False)])
