@@ -226,7 +226,7 @@ def parse_settings(parser: FlagParser, ours: Sequence[str]) -> dict[str, Any]:
     """The value of each of the parser's flags. Deleted settings among ``ours`` are dropped with a warning."""
     deleted, current = separate(ours, deleted_settings.OPTIONS)
     deleted_settings.warn_of_flags(deleted)
-    values = vars(parser.parse_args(current))
+    values = vars(parser.parse_args(deleted_settings.without_deleted_values(current)))
     if "disable_features" in values:
         values["disable_features"] = deleted_settings.without_deleted_features(values["disable_features"])
     return values

@@ -11,9 +11,10 @@ from functools import cache
 
 _ALWAYS_ON = "the feature is on wherever the installed SGLang supports it"
 #: Each setting as --help showed it, and what its user should know: ``--flag``, ``--flag VALUE`` for a flag that took
-#: a value, or ``--disable-features name``.
+#: a value, or ``--flag value`` for one value of a flag that still exists.
 DELETED = {
     "--allow-version-skew": "it had no effect",
+    "--on-corruption discard": "the default also discards KV, and takes a replica that keeps failing out of service",
     "--disable-features hub-pins": "a restart keeps the commit; to load a newer one, update the weights or relaunch",
     "--disable-features file-pins": "a restart keeps the tokenizer and templates; to apply an edit, relaunch",
     "--disable-features update-preload": "a restart loads the launch's weights only if the last update needs them",
@@ -33,8 +34,10 @@ DELETED = {
     "--disable-features tool-call-text": _ALWAYS_ON,
 }
 _FEATURE = "--disable-features "
+#: The rows for one value of a flag.
+_VALUES = {setting for setting in DELETED if setting.partition(" ")[2].islower()}
 #: The rows for whole flags, by flag.
-_FLAGS = {setting.partition(" ")[0]: setting for setting in DELETED if not setting.startswith(_FEATURE)}
+_FLAGS = {setting.partition(" ")[0]: setting for setting in DELETED if setting not in _VALUES}
 #: How many values each deleted flag took, as in `config.cli.options`.
 OPTIONS = {flag: len(setting.split()) - 1 for flag, setting in _FLAGS.items()}
 
@@ -45,6 +48,21 @@ def warn_of_flags(words: Iterable[str]) -> None:
         flag = word.partition("=")[0]
         if flag in _FLAGS:
             _warn(flag, DELETED[_FLAGS[flag]])
+
+
+def without_deleted_values(words: Iterable[str]) -> list[str]:
+    """Our flags, without those whose only value is deleted. Warns of those."""
+    kept: list[str] = []
+    for word in words:
+        is_joined = word.startswith("--")
+        setting = word.replace("=", " ", 1) if is_joined else " ".join([*kept[-1:], word])
+        if setting not in _VALUES or setting.startswith(_FEATURE):
+            kept.append(word)
+            continue
+        _warn(setting, DELETED[setting])
+        if not is_joined:
+            kept.pop()
+    return kept
 
 
 def without_deleted_features(names: Iterable[str]) -> tuple[str, ...]:

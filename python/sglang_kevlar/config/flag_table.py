@@ -454,17 +454,19 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = 0.01
     on_corruption: Annotated[
-        Literal["report", "discard", "restart"],
+        Literal["report", "repair", "restart"],
         Flag(
-            "What to do when an audit finds corruption. report: log and count it. discard: also discard corrupt KV "
-            "cache. restart: also restart a group whose weights or hardware give wrong results."
+            "What to do when an audit finds corruption. report: log it, and mark the responses. repair: also discard "
+            "corrupt KV cache, and drain and restart a group that keeps giving wrong results, while another one "
+            "passes. restart: also restart it if no other one passes.",
+            relay_mode=True,
         ),
-    ] = "discard"
+    ] = "repair"
     audit_workers: Annotated[
         bool,
         Flag(
-            "Send the same short prompt to all external workers every minute, and report a worker whose logprobs "
-            "differ from the majority's. Needs at least three workers.",
+            "Send the same short prompt to all external workers every minute, and drain a worker whose logprobs "
+            "keep differing from the majority's. Needs at least three workers.",
             relay_mode=True,
         ),
     ] = False

@@ -48,7 +48,7 @@ def test_server_starts_with_a_deleted_setting_from_helm_values(setting: str, cap
     assert_warned_once(setting, capsys)
 
 
-@each_setting
+@pytest.mark.parametrize("setting", [each for each in DELETED if not each.startswith("--on-corruption")])
 def test_worker_group_starts_with_a_deleted_setting(setting: str, capsys):
     flags, theirs = join_config.split_args([*setting.split(), "--join", "127.0.0.1:31000"])
     assert flags.settings({}) == KevlarArgs(worker_groups=1) and not theirs
@@ -59,6 +59,11 @@ def test_worker_group_starts_with_a_deleted_setting(setting: str, capsys):
 def test_router_starts_with_a_deleted_setting(setting: str, capsys):
     assert relay_flags.parse([*setting.split(), "--worker-groups", "0"]).kevlar == KevlarArgs(worker_groups=0)
     assert_warned_once(setting, capsys)
+
+
+def test_other_values_of_a_flag_with_a_deleted_one_still_count():
+    assert cli.split_args(["--on-corruption=discard"])[0] == KevlarArgs()
+    assert cli.split_args(["--on-corruption", "report"])[0] == KevlarArgs(on_corruption="report")
 
 
 def test_other_features_stay_disabled_beside_a_deleted_one():

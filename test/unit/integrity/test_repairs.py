@@ -44,7 +44,7 @@ async def corrupt_first_group(w: ControllersWorld, starts: int) -> None:
 
 @pytest.mark.parametrize(
     ("mode", "problem", "discards", "state"),
-    [("report", None, 0, "reported"), ("restart", None, 1, "repaired"), ("restart", "it is busy", 1, "repair failed")],
+    [("report", None, 0, "reported"), ("repair", None, 1, "repaired"), ("repair", "it is busy", 1, "repair failed")],
 )
 def test_corrupt_kv_is_discarded_unless_only_reports_are_wanted(mode, problem, discards, state):
     async def script(w: ControllersWorld) -> None:
