@@ -214,7 +214,8 @@ def test_a_replica_with_damaged_weights_is_marked_while_it_is_the_last_and_else_
     eventually(lambda: "Worker group 1 leaves service" in server.log.read_text(), 60)
     with ThreadPoolExecutor(4) as pool:
         responses = list(pool.map(lambda number: ask(server, number), range(24)))
-    assert all(is_healthy(each, expected) and "kevlar" not in each.meta_info for each in responses)
+    assert all(is_healthy(each, expected) for each in responses)
+    assert not any("corruption" in each.meta_info.get("kevlar", {}) for each in responses)
     [finding] = wait_repaired(server, earlier)
     assert marked.rid in finding["rids"] and server.group(1)["epoch"] == epoch + 1
     assert ctl(server, "drain", "0").returncode == 0

@@ -1,4 +1,4 @@
-"""Compares the known answer among external workers, and reports a worker that the others contradict.
+"""Compares the known answer among external workers, and finds a worker that the others contradict.
 
 The router cannot repair an external worker, and does not know when one has loaded other weights. So there is no
 recorded answer: each round compares the workers that report the same weights. Nothing here imports SGLang.
@@ -12,11 +12,13 @@ from collections.abc import Awaitable, Callable, Hashable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.integrity import known_answer
 from sglang_kevlar.integrity.kv_audit import Verdict
 from sglang_kevlar.integrity.probe import InconclusiveError
-from sglang_kevlar.integrity.report import Finding, IntegrityReport, Json
+from sglang_kevlar.integrity.report import IntegrityReport, Json
 from sglang_kevlar.integrity.scores import HALF_FLOOR, HealthyLevel, Scores, difference, outliers
+from sglang_kevlar.integrity.wrong_answers import WrongAnswer, WrongAnswers
 
 ROUND_INTERVAL_S = 60.0
 #: how many workers are asked at once
@@ -37,6 +39,8 @@ class ExternalAnswer:
     scores: Scores
     #: equal for workers that report the same model, weight version and quantization
     weights: Hashable
+    #: of the worker's connection
+    epoch: int
 
 
 #: one function for each worker that serves, which raises InconclusiveError
@@ -60,10 +64,9 @@ def scores_in(response: Any) -> Scores:
 
 
 class WorkerComparison:
-    def __init__(self, workers: Workers, report: IntegrityReport) -> None:
-        self._workers, self._report = workers, report
+    def __init__(self, workers: Workers, report: IntegrityReport, wrong: WrongAnswers) -> None:
+        self._workers, self._report, self._wrong = workers, report, wrong
         self._level = HealthyLevel(HALF_FLOOR)
-        self._wrong: dict[int, Finding] = {}
         self._lock, self._slots = asyncio.Lock(), asyncio.Semaphore(CONCURRENT_PROBES)
 
     async def run(self) -> None:
@@ -73,15 +76,16 @@ class WorkerComparison:
 
     async def audit_now(self) -> list[Json]:
         async with self._lock:
-            workers = self._workers()
-            self._wrong = {worker: finding for worker, finding in self._wrong.items() if worker in workers}
+            workers, began = self._workers(), clock.monotonic()
             rows: dict[int, Json] = {}
+            epochs: dict[int, int] = {}
             by_weights: defaultdict[Hashable, dict[int, Scores]] = defaultdict(dict)
             for worker, answer in zip(workers, await asyncio.gather(*map(self._ask, workers.values())), strict=True):
                 if isinstance(answer, str):
                     rows[worker] = self._report.inconclusive(worker, "known_answer", answer)
                 else:
                     by_weights[answer.weights][worker] = answer.scores
+                    epochs[worker] = answer.epoch
             for weights, answers in by_weights.items():
                 wrong = outliers(answers, self._level.threshold)
                 for worker in answers:
@@ -90,7 +94,7 @@ class WorkerComparison:
                     except InconclusiveError as error:
                         rows[worker] = self._report.inconclusive(worker, "known_answer", str(error))
                     else:
-                        rows[worker] = self._conclude(worker, verdict)
+                        rows[worker] = self._conclude(worker, epochs[worker], verdict, began)
             return [row for _, row in sorted(rows.items())]
 
     async def _ask(self, ask: Callable[[], Awaitable[ExternalAnswer]]) -> ExternalAnswer | str:
@@ -126,10 +130,10 @@ class WorkerComparison:
 
         return await known_answer.check(ask_again, reference, self._level)
 
-    def _conclude(self, worker: int, verdict: Verdict) -> Json:
-        if verdict.is_corrupt and worker not in self._wrong:
-            self._wrong[worker] = Finding(worker, "known_answer", verdict)
-            self._report.found(self._wrong[worker], f"It still gets requests: `ctl drain {worker}`, and restart it")
-        elif not verdict.is_corrupt and worker in self._wrong:
-            self._report.settle(self._wrong.pop(worker), "repaired")
+    def _conclude(self, worker: int, epoch: int, verdict: Verdict, began: float) -> Json:
+        if verdict.is_corrupt:
+            # No difference counts as gross: a trainer may be updating the workers in turn, without naming a version.
+            self._wrong.on_wrong_answer(WrongAnswer(worker, epoch, verdict, began))
+        else:
+            self._wrong.on_right_answer(worker, epoch, began)
         return self._report.audited(worker, "known_answer", verdict)

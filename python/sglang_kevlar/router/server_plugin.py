@@ -78,7 +78,8 @@ class RouterPlugin(ServerPlugin):
             self._plan.kevlar, failover, workers, failover.events, failover.outputs.stalls, frontend.metrics
         )
         if self._plan.kevlar.audit_workers:
-            compare_workers(self._integrity.service, failover.groups)
+            integrity = self._integrity
+            compare_workers(integrity.service, failover, self._plan.kevlar, frontend.manager, integrity.name_requests)
 
     def add_routes(self, app: FastAPI) -> None:
         plan, manager, workers = self._plan, self._manager, self._workers

@@ -14,9 +14,11 @@ from safetensors.torch import load_file, save_file
 from kevlar_testing.e2e.corruption import (
     audit,
 )
+from kevlar_testing.e2e.marks import check_each_api_has_the_mark
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.ports import free_port
+from sglang_kevlar.integrity.standing import FAILURES_TO_LEAVE
 
 
 def ctl(server: Server, *arguments: str) -> subprocess.CompletedProcess:
@@ -34,6 +36,13 @@ def with_zero_matrix(model: Path, copy: Path, name: str) -> Path:
         weights = load_file(file)
         save_file({key: each * 0 if key.endswith(name) else each for key, each in weights.items()}, file)
     return copy
+
+
+def check_each_api_has_the_mark_while_alone(router: Server, worker: int) -> None:
+    others = [str(group["id"]) for group in router.status()["groups"] if group["id"] != worker]
+    assert all(ctl(router, "drain", other).returncode == 0 for other in others)
+    check_each_api_has_the_mark(router, "corruption")
+    assert all(ctl(router, "undrain", other).returncode == 0 for other in others)
 
 
 def one_of_three_workers_is_named(model: Path, matrix: str, dtype: str, tmp_path: Path, *modes: str) -> None:
@@ -57,3 +66,7 @@ def one_of_three_workers_is_named(model: Path, matrix: str, dtype: str, tmp_path
                 [finding] = router.status()["integrity"]["findings"]
                 assert (finding["group"], finding["state"]) == (1, "reported")
                 assert {group["state"] for group in router.status()["groups"]} == {"ready"}
+                check_each_api_has_the_mark_while_alone(router, 1)
+                for _ in range(FAILURES_TO_LEAVE - 1):
+                    audit(router)
+                router.wait(lambda status: status["groups"][1]["drained_by"] == ["audit"], "it leaves service")

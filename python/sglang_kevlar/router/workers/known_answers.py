@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
-from sglang_kevlar.core.connected_groups import ConnectedGroups
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.integrity.comparison import REQUEST, ExternalAnswer, WorkerComparison, scores_in
 from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.integrity.service import IntegrityService
+from sglang_kevlar.integrity.wrong_answers import Drains, NameRequests, WrongAnswers
 from sglang_kevlar.router.workers.http import message_of
 from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel
 
@@ -16,16 +19,21 @@ from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, Worke
 _NUMERICS = ("model_path", "quantization", "dtype", "kv_cache_dtype")
 
 
-def compare_workers(service: IntegrityService, groups: ConnectedGroups) -> None:
+def compare_workers(
+    service: IntegrityService, failover: Failover[Any], args: KevlarArgs, drains: Drains, name_requests: NameRequests
+) -> None:
+    """See `WrongAnswers` for the parameters."""
+
     def workers() -> dict[int, Callable[[], Awaitable[ExternalAnswer]]]:
         # A prefill or decode worker does not generate alone.
         return {
             group: partial(_ask, channel)
-            for group, channel in groups.channels.items()
+            for group, channel in failover.groups.channels.items()
             if isinstance(channel, WorkerChannel) and not channel.server.worker_type
         }
 
-    service.audits.append(WorkerComparison(workers, service.report))
+    wrong = WrongAnswers(failover, args, service.report, drains, name_requests, remedies=None)
+    service.audits.append(WorkerComparison(workers, service.report, wrong))
 
 
 async def _ask(channel: WorkerChannel) -> ExternalAnswer:
@@ -44,4 +52,4 @@ async def _ask(channel: WorkerChannel) -> ExternalAnswer:
     scores = scores_in(response)
     settings = {**channel.server.info, **(model if isinstance(model, dict) else {})}
     version = response["meta_info"].get("weight_version")
-    return ExternalAnswer(scores, (str(version), *(str(settings.get(name)) for name in _NUMERICS)))
+    return ExternalAnswer(scores, (str(version), *(str(settings.get(name)) for name in _NUMERICS)), channel.epoch)

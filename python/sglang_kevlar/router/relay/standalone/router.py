@@ -16,6 +16,7 @@ from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.core.ticks import until_next
 from sglang_kevlar.integrity.service import IntegrityService
+from sglang_kevlar.integrity.wrong_answers import mark_group
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.history import History
 from sglang_kevlar.observability.latency import RollingLatency
@@ -75,7 +76,7 @@ class StandaloneRouter:
         self._history = History(stalls.latency, groups.states)
         self.integrity = IntegrityService(metrics)
         if args.audit_workers:
-            compare_workers(self.integrity, failover.groups)
+            compare_workers(self.integrity, failover, args, self, self._mark_requests)
         self.is_draining = False
 
     def _on_membership(self, event: Event) -> None:
@@ -121,8 +122,13 @@ class StandaloneRouter:
     def kevlar_history(self, instance: str | None, after: int) -> dict[str, Any]:
         return self._history.json(instance, after)
 
-    async def drain_group(self, group: int, grace: float) -> None:
-        self._admin.drain(group, grace)
+    async def _mark_requests(self, group: int, since: float, first_block: int | None, warning: str) -> list[str]:
+        """See `wrong_answers.NameRequests`. A router keeps no list of past requests."""
+        mark_group(self.failover, group, warning)
+        return []
+
+    async def drain_group(self, group: int, grace: float, owner: DrainOwner = "operator") -> None:
+        self._admin.drain(group, grace, owner)
 
     async def undrain_group(self, group: int, owner: DrainOwner = "operator") -> None:
         self._admin.drain(group, None, owner)
