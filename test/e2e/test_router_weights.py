@@ -1,4 +1,4 @@
-"""A response comes from one model, behind a router in either mode whose real workers have different weights."""
+"""A response comes from one model, in the server, and behind a router in either mode with real workers."""
 
 from __future__ import annotations
 
@@ -74,14 +74,19 @@ def generate(url: str, prompt: int, stream: bool, events: list[Any]) -> Any:
     return events[-1]
 
 
-def begin_on_first(router: Server, streams: list[bool]) -> list[Future[Any]]:
-    """Request number n has the prompt n. Returns when the streams have some tokens."""
-    post(f"{router.url}/kevlar/groups/1/drain")
+def begin(server: Server, streams: list[bool], tokens: int) -> list[Future[Any]]:
+    """Request number n has the prompt n. Returns when the streams have so many tokens."""
     threads = ThreadPoolExecutor(len(streams))
     events: list[list[Any]] = [[] for _ in streams]
-    results = [threads.submit(generate, router.url, n, stream, events[n]) for n, stream in enumerate(streams)]
+    results = [threads.submit(generate, server.url, n, stream, events[n]) for n, stream in enumerate(streams)]
     threads.shutdown(wait=False)
-    eventually(lambda: all(len(events[n]) > 5 for n, stream in enumerate(streams) if stream), 120)
+    eventually(lambda: all(len(events[n]) > tokens for n, stream in enumerate(streams) if stream), 120)
+    return results
+
+
+def begin_on_first(router: Server, streams: list[bool], tokens: int = 5) -> list[Future[Any]]:
+    post(f"{router.url}/kevlar/groups/1/drain")
+    results = begin(router, streams, tokens)
     post(f"{router.url}/kevlar/groups/1/undrain")
     return results
 
@@ -112,12 +117,27 @@ def test_streams_of_a_removed_worker_finish_there_if_the_other_has_another_versi
 @pytest.mark.parametrize(("folder", "version"), [("tuned", "v2"), ("other", "v1")], ids=["label", "probe"])
 def test_crash_ends_a_stream_and_starts_a_whole_response_again(pool, folders, mode, folder, version) -> None:
     with router_after_update(pool, mode, folders[folder], version) as router:
-        whole, stream = begin_on_first(router, [False, True])
-        eventually(lambda: router.group(0)["running"] == 2, 120)
+        whole, stream = begin_on_first(router, [False, True], tokens=60)  # the other reports every 50 tokens
         pool.kill(0)
         assert "no worker group serves the weights on which it began" in stream.result()["error"]["message"]
         assert output_of(whole.result()) == output_of(generate(pool.workers[1].url, 0, False, []))
         assert "unknown_weights" not in whole.result()["meta_info"]["kevlar"]
+        assert ("starts again" in router.log.read_text()) == (mode == "token")
+
+
+@slow
+def test_server_starts_a_whole_response_again_if_its_replica_returns_with_other_weights(models, tmp_path) -> None:
+    model = shutil.copytree(models / "llama-f32", tmp_path / "model")
+    with Server(model, tmp_path / "log", "--next-epoch", "off", "--journal-interval", "1", groups=1) as server:
+        shutil.copy(model / "model.safetensors", replacement := tmp_path / "model.safetensors")
+        fine_tune(tmp_path)
+        replacement.replace(model / "model.safetensors")
+        post(f"{server.url}/slow_down", forward_sleep_time=0.1)
+        whole, stream = begin(server, [False, True], tokens=20)
+        server.kill(0)
+        assert "no worker group serves the weights on which it began" in stream.result()["error"]["message"]
+        assert output_of(whole.result()) == output_of(generate(server.url, 0, False, []))
+        assert "starts again" in server.log.read_text()
 
 
 @slow

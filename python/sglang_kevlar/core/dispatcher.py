@@ -619,6 +619,8 @@ class Dispatcher(Generic[RequestT]):
     def _note_weights(self, request: RequestT, target: GroupLifecycle) -> None:
         """Record the weights of a request that goes to ``target``, and mark its response if they call for that."""
         entry, call, journal = request.entry, request.call, self.journal
+        if request.is_lent:
+            return  # its borrower does this
         if (needed := request.needed_weights) is not None:
             match = needed.compare(target.identity)
             assert match is not Match.DIFFERENT, f"request {entry.rid} continues with other weights"

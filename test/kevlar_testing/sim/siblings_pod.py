@@ -316,6 +316,7 @@ def _manager() -> SimpleNamespace:
         is_generation=True,
         enable_lora=False,
         _validate_one_request=lambda *_: None,
+        discard_replicated_kv=_nothing,
     )
 
 
