@@ -22,7 +22,7 @@ class Label(msgspec.Struct, frozen=True):
     #: as in `ShadowPlanReq`
     content: str
     last_flush: str
-    #: Of the weights that the rank started with. A frontend of an older version puts no id into `content`.
+    #: Of the weights that the rank started with, as the rank itself has found them.
     weights_id: str
 
 
