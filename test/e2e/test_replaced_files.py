@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from kevlar_testing import warm
+from kevlar_testing.e2e.live_weights import post
 from kevlar_testing.e2e.logprobs import LOGPROB_TOLERANCE, largest_difference, scored
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import kill
@@ -47,9 +48,18 @@ def check_resumed(server: Server, keeps_kv: bool = True) -> None:
     assert all(answer.redirects == 1 and (answer.recomputed < 500) == keeps_kv for answer in answers)
 
 
+def labels_of_a_response(server: Server, **fields: object) -> set[str]:
+    response = post(server, "/generate", text="Hi", sampling_params={"max_new_tokens": 1}, **fields)
+    meta_info = response.json()["meta_info"]
+    return {meta_info["weight_version"], *(span["version"] for span in meta_info["weight_versions"])}
+
+
 def check_replaced(server: Server) -> None:
     assert all("files were replaced" in str(answer.error) for answer in through_a_kill(server))
     assert server.group(0)["weights_replaced"] and "The model's files were replaced" in server.log.read_text()
+    label = server.group(0)["weight_version"]
+    assert label.startswith("default+replaced-") and server.get("/model_info").json()["weight_version"] == label
+    assert labels_of_a_response(server) == {label}
     answers = run_all(server, CASES)
     assert [answer.cached for answer in answers] == [0, 0]
     flush(server)
@@ -87,11 +97,17 @@ def test_a_trainer_overwrites_its_folder_and_a_rank_crashes_before_it_says_so(mo
 
 @slow
 def test_streams_go_only_to_the_replica_that_has_their_weights(model, tmp_path):
-    with Server(model, tmp_path / "log") as server:
+    with Server(model, tmp_path / "log", env={warm.BROKEN: "uncopyable_weights"}) as server:
         expected = run_all(server, CASES)
         fine_tune(model)
         assert largest_difference(expected, through_a_kill(server)) < LOGPROB_TOLERANCE
         assert [group["weights_replaced"] for group in server.status()["groups"]] == [True, False]
+        assert server.get("/model_info").json()["weight_version"] == "default"
+        post(server, "/kevlar/groups/1/drain")
+        assert labels_of_a_response(server) == {server.group(0)["weight_version"]} != {"default"}
+        post(server, "/kevlar/groups/1/undrain")
+        for _ in range(6):
+            assert labels_of_a_response(server, weight_version={"exact_version": 0}) == {"default"}
         expected = start_on(server, 0, CASES).answers()
         assert largest_difference(expected, through_a_kill(server)) < LOGPROB_TOLERANCE, "they wait for group 0"
         streams = start_on(server, 1, CASES)

@@ -42,6 +42,7 @@ from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.recovery import RESET
 from sglang_kevlar.core.routing import RequestRouter
+from sglang_kevlar.core.weight_labels import FirstWeights, NamedWeights, is_replaced, replaced_label
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName, may_be_same
 
 logger = logging.getLogger(__name__)
@@ -71,8 +72,9 @@ class ConnectedGroups:
         self.queue_rules = QueueRules()
         #: whether some groups may still have KV from before a flush; no KV may be copied between groups meanwhile
         self.flushing = False
-        #: the name of the weights that were last compared, and the id of the first group that had them
-        self._first_weights = CHANGING, ""
+        self.named_weights: NamedWeights = FirstWeights()
+        #: by group, its last `replaced_label`, for as long as it may run a response with tokens of those weights
+        self.replaced_labels: dict[int, str] = {}
         #: for `served_s`: the seconds of earlier periods of service, and when this one began; None while none serves
         self._served_before_s = 0.0
         self._serves_since: float | None = None
@@ -171,6 +173,7 @@ class ConnectedGroups:
         channel.close()
         channels = self.borrowed if channel.lifecycle.known.is_borrowed else self.channels
         del channels[channel.group]
+        self.replaced_labels.pop(channel.group, None)
         self.router.remove(channel.group)
 
     def send(self, channel: Channel, message: object) -> bool:
@@ -224,21 +227,28 @@ class ConnectedGroups:
         self.notify_hooks()
 
     def compare_weights(self, lifecycle: GroupLifecycle) -> None:
-        """Note whether a group that has just loaded its weights has found other files than the first such group."""
-        name, first_id = self._first_weights
-        if name != lifecycle.weights or not first_id:
-            first_id = lifecycle.identity.fingerprint
-            self._first_weights = lifecycle.weights, first_id
-        was_known = lifecycle.has_replaced_weights
-        lifecycle.has_replaced_weights = not may_be_same(first_id, lifecycle.identity.fingerprint)
-        if lifecycle.has_replaced_weights and not was_known:
-            logger.warning(
-                "The model's files were replaced: %s has the weights %s instead of %s. It serves new requests, but "
-                "gets no KV and no stream of the earlier weights. `ctl weights` gives all groups the same weights.",
-                lifecycle,
-                lifecycle.identity.fingerprint,
-                first_id,
-            )
+        """Give a group a label of its own, for as long as it has other weights than their name stands for."""
+        found = lifecycle.identity
+        named = None if lifecycle.exact_weights == CHANGING else self.named_weights(found)
+        if named is None:
+            return
+        if is_replaced(found, named):
+            label = self.replaced_labels[lifecycle.group] = replaced_label(found, named)
+            if not lifecycle.has_replaced_weights:
+                logger.warning(
+                    "The model's files were replaced, and no peer has given %s the weights of version %s. It serves "
+                    "new requests as version %s. A weight update from disk gives all groups the same weights.",
+                    lifecycle,
+                    named.label,
+                    label,
+                )
+            lifecycle.has_replaced_weights = True
+            lifecycle.identify(label=label)
+        elif lifecycle.group in self.replaced_labels:
+            lifecycle.has_replaced_weights = False
+            lifecycle.identify(label="")
+            if not self.router.requests_on(lifecycle.group):
+                del self.replaced_labels[lifecycle.group]
 
     def set_flushing(self, flushing: bool) -> None:
         self.flushing = flushing

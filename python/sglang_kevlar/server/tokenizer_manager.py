@@ -47,6 +47,7 @@ from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.journal import Journal, wire_prefix_of
 from sglang_kevlar.core.membership import Event, HangReported
 from sglang_kevlar.core.resumability import ModelFacts
+from sglang_kevlar.core.weight_labels import FirstWeights
 from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.history import History
@@ -203,6 +204,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         journal.weights = AT_START
         hooks = [make for plugin in plugins for make in plugin.request_hooks()]
         self.failover = SglangFailover(self, self.groups, plan, journal, FailoverEvents(metrics), metrics, hooks)
+        self.failover.groups.named_weights = FirstWeights(self.config_value("weight_version"))
         self.admin = GroupAdmin(self.failover, self.failover.events, self.failover.outputs.stalls.record)
         self.saved_drains = SavedDrains(self.paths, self.groups)
         self.saved_drains.restore()

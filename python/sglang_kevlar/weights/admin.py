@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from fastapi import HTTPException
 from sglang.srt.managers.io_struct import (
@@ -14,8 +15,9 @@ from sglang.srt.managers.tokenizer_manager import TokenizerManager
 from sglang.srt.runtime_context import get_lora
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.server.plugin import Frontend
-from sglang_kevlar.upstream import hub
+from sglang_kevlar.upstream import hub, model_files
 from sglang_kevlar.weights import control_guards
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests
 from sglang_kevlar.weights.rolling_state import RollingState
@@ -23,6 +25,14 @@ from sglang_kevlar.weights.rolling_update import RollingUpdater, WeightFrontends
 from sglang_kevlar.weights.trainer_groups import ProcessGroups
 from sglang_kevlar.weights.update_log import UpdateLog
 from sglang_kevlar.weights.version_gate import PolicyVersions
+
+
+class _GroupChanges(RequestHooks):
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        self._on_change = on_change
+
+    def on_groups_changed(self) -> None:
+        self._on_change()
 
 
 class WeightsAdmin:
@@ -42,8 +52,11 @@ class WeightsAdmin:
         self._groups = frontend.groups
         self._local_groups = frontend.local_groups
         self.process_groups = ProcessGroups(paths, args.control_timeout)
-        version = self.manager.config_value("weight_version")
-        self.policy_versions = PolicyVersions(version, paths.versions, paths.frontend == 0, args.hold_queue)
+        #: the label of the weights for new requests, and the one that clients see (`show_label`)
+        self._label: str = self.manager.config_value("weight_version")
+        self._shown_label = self._label
+        self._failover.hooks.append(_GroupChanges(self.show_label))
+        self.policy_versions = PolicyVersions(self._label, paths.versions, paths.frontend == 0, args.hold_queue)
         #: held during an update that the frontend begins and ends on behalf of a trainer (`weights.control_calls`)
         self.implicit_update_lock = asyncio.Lock()
         #: None if this is the only frontend of its launch
@@ -113,13 +126,34 @@ class WeightsAdmin:
             self.manager.mm_processor.clear_preprocess_cache()
 
     def set_weight_version(self, weight_version: str | None) -> None:
-        TokenizerManager._update_weight_version_if_provided(self.manager, weight_version)
         if weight_version is not None:
-            self.policy_versions.publish(weight_version)
+            self._label = weight_version
+            self._show(self._replaced_label() or weight_version)
+
+    def show_label(self) -> None:
+        """Call this when a group's label may have changed. While no group serves, clients see the last label."""
+        label = self._replaced_label() or self._label
+        if label != self._shown_label and self.count_up_to_date():
+            self._show(label)
+
+    def _replaced_label(self) -> str:
+        """If no group has the weights for new requests, the label of those that serve instead. Otherwise empty."""
+        groups, name = self._failover.groups, self._failover.journal.weights
+        if not groups.replaced_labels:
+            return ""
+        lifecycles = (channel.lifecycle for channel in groups.channels.values())
+        serving = [each for each in lifecycles if each.is_up_to_date and each.weights == name]
+        return serving[0].identity.label if serving and all(each.has_replaced_weights for each in serving) else ""
+
+    def _show(self, label: str) -> None:
+        self._shown_label = label
+        TokenizerManager._update_weight_version_if_provided(self.manager, label)
+        self.policy_versions.publish(label)
 
     async def resolve_name(self, request: object) -> None:
-        """If the request names weights or an adapter on the Hub, add the commit that this name has now."""
+        """Note what the path in a request stands for now: a commit on the Hub, or a folder with a certain tokenizer."""
         if isinstance(request, UpdateWeightFromDiskReqInput):
+            self.changes.expect(request, await asyncio.to_thread(model_files.files_digest, request.model_path))
             name, revision = request.model_path, self.manager.server_args.revision
         elif isinstance(request, LoadLoRAAdapterReqInput):
             name, revision = request.lora_path, None
@@ -153,4 +187,4 @@ class WeightsAdmin:
             request.load_format = self.manager.config_value("load_format")
         if (reason := await control_guards.why_not_loadable(request)) is not None:
             raise HTTPException(400, reason)
-        self.rolling.start(request, self.manager.config_value("weight_version"), grace)
+        self.rolling.start(request, self._label, grace)

@@ -43,6 +43,7 @@ from sglang_kevlar.weights.adapter_replay import ADAPTER_CHANGES, ADAPTER_LOADS
 from sglang_kevlar.weights.control_guards import IDLE_TIMEOUT_S, needs_idle_groups, wait_until_idle
 from sglang_kevlar.weights.kept_changes import KeptChanges
 from sglang_kevlar.weights.peer_copy import WeightTransfers
+from sglang_kevlar.weights.replaced_weights import ReplacedWeights
 from sglang_kevlar.weights.rolling_state import ROLLING
 from sglang_kevlar.weights.update_log import REVERSIBLE_UPDATES, UpdateLog, changes_weights
 from sglang_kevlar.weights.update_split import UpdateGroups
@@ -91,8 +92,10 @@ class ReplayingControlRequests(ControlRequests):
         self._worker_groups = failover.worker_groups
         self._changes = changes
         changes.channels = failover.groups.channels
+        failover.groups.named_weights = changes.named_weights
         self.update_groups = UpdateGroups(tp_size, pp_size, self._worker_groups.ids)
         self._transfers = WeightTransfers(failover.groups, changes, self.weights_change, timeout, metrics)
+        self._replaced_weights = ReplacedWeights(changes, self._transfers)
         #: the recent updates that were replayed to each live group when it started
         self._replayed: dict[GroupEpoch, list[Any]] = {}
         #: An update that arrived while no group served. The future gets None when the first new group has applied the
@@ -207,7 +210,12 @@ class ReplayingControlRequests(ControlRequests):
         self._changes.confirm(request)
         if isinstance(request, REVERSIBLE_UPDATES):
             self._groups.channels[member[0]].lifecycle.has_all_updates = True
+        self._compare_weights()
         self._changes.save_groups()
+
+    def _compare_weights(self) -> None:
+        for channel in self._up_to_date().values():
+            self._groups.compare_weights(channel.lifecycle)
 
     def ended(self, request: Any) -> None:
         super().ended(request)
@@ -373,6 +381,8 @@ class ReplayingControlRequests(ControlRequests):
         fetched: str | None = found
         #: the `AddedCorpora` sent to the group so far. A group that only changes its weights already has all.
         corpora: list[Any] = []
+        #: name of the weights that `ReplacedWeights` has checked
+        checked = CHANGING
         while not channel.closed:
             if self.rolling is not rolling:
                 rolling, old = self.rolling, self._starts_with_old()
@@ -386,24 +396,36 @@ class ReplayingControlRequests(ControlRequests):
             wanted = self._changes.replay(old)
             if (reason := self._why_weights_are_unwanted(fetched, wanted)) is not None:
                 return reason
+            name = rolling.old if old and rolling is not None else self._changes.content
+            missing = _not_among(wanted, applied)
             if outdated := _not_among(applied, wanted):
-                if not isinstance(outdated[0], ADAPTER_LOADS):
-                    return "an update that it had received was rolled back or replaced meanwhile"
-                # Trainers unload an adapter at every step. If that restarted the group, it might never catch up.
-                if (reason := await self._replay(channel, adapter_replay.undoing(outdated[0]))) is not None:
-                    return reason
+                reason = await self._undo(channel, outdated[0])
                 applied = _not_among(applied, outdated[:1])
-            elif missing := _not_among(wanted, applied):
-                if (reason := await self._apply_update(channel, missing[0])) is not None:
-                    return reason
+            elif checked != name and self._has_loaded_files(missing):
+                reason = await self._replaced_weights.check(channel, name)
+                checked = name
+            elif missing:
+                reason = await self._apply_update(channel, missing[0], name)
                 applied.append(missing[0])
             elif not new and (corpus := self._changes.corpora.next_missing(corpora)) is not None:
                 corpora.append(corpus)
                 await self._add_corpus(channel, corpus)
             else:
-                self._finish_replay(channel, applied, rolling, old)
+                self._finish_replay(channel, applied, name, old)
                 return None
+            if reason is not None:
+                return reason
         return None
+
+    def _has_loaded_files(self, missing: list[Any]) -> bool:
+        """Whether a group that lacks only the ``missing`` updates has its final weights, and has them from files."""
+        return self._changes.not_replayable is None and not any(map(changes_weights, missing))
+
+    async def _undo(self, channel: Channel, change: Any) -> str | None:
+        if not isinstance(change, ADAPTER_LOADS):
+            return "an update that it had received was rolled back or replaced meanwhile"
+        # Trainers unload an adapter at every step. If that restarted the group, it might never catch up.
+        return await self._replay(channel, adapter_replay.undoing(change))
 
     def _needs_peer_copy(self, fetched: str | None) -> bool:
         """Whether the current weights cannot be replayed, and differ from those that the group has ``fetched``."""
@@ -417,8 +439,11 @@ class ReplayingControlRequests(ControlRequests):
             return "the update whose weights it copied was rolled back meanwhile"
         return None
 
-    async def _apply_update(self, channel: Channel, change: Any) -> str | None:
-        """Replay one update, and pass the result to a request that awaits it. Returns None, or why it failed."""
+    async def _apply_update(self, channel: Channel, change: Any, name: WeightsName) -> str | None:
+        """Replay one update, and pass the result to a request that awaits it. Returns None, or why it failed.
+
+        ``name``: of the weights that the group is to have in the end.
+        """
         reason = await self._idle(channel) if changes_weights(change) else None
         if reason is None:
             try:
@@ -426,11 +451,22 @@ class ReplayingControlRequests(ControlRequests):
             except OSError as error:
                 return f"its update cannot be saved to the update log: {error}"
             reason = await self._replay(channel, change)
+            if reason is not None and changes_weights(change) and NO_REPLY_MARKER not in reason:
+                reason = await self._copy_instead(channel, change, name, reason)
         if reason is None and change is self._changes.weights:
             self._changes.confirm(change)
         if self._awaited is not None and self._awaited[0] is change and not self._awaited[1].done():
             self._awaited[1].set_result(reason)
         return reason
+
+    async def _copy_instead(self, channel: Channel, change: Any, name: WeightsName, failure: str) -> str | None:
+        """The files of an update from disk may be half overwritten, or missing on the group's host."""
+        if not await self._replaced_weights.copy_unloadable(channel, name):
+            return failure
+        logger.warning("%s has copied its weights from a peer, because %s", channel.lifecycle, failure)
+        if change.weight_version is None:
+            return None
+        return await self._replay(channel, UpdateWeightVersionReqInput(new_version=change.weight_version))
 
     async def _add_corpus(self, channel: Channel, corpus: Any) -> None:
         """Replay one corpus. A failure is only logged, because the group can serve without the corpus."""
@@ -439,9 +475,9 @@ class ReplayingControlRequests(ControlRequests):
                 "worker group %d runs speculative decoding without one of the corpora: %s", channel.group, reason
             )
 
-    def _finish_replay(self, channel: Channel, applied: list[Any], rolling: _RollingUpdate | None, old: bool) -> None:
-        """Record which weights and updates the group has now. ``old``: it got the old weights of ``rolling``."""
-        channel.lifecycle.weights = rolling.old if old and rolling is not None else self._changes.content
+    def _finish_replay(self, channel: Channel, applied: list[Any], name: WeightsName, old: bool) -> None:
+        """Record which weights and updates the group has now. ``old``: it got the old weights of a rolling update."""
+        channel.lifecycle.weights = name
         self._groups.compare_weights(channel.lifecycle)
         channel.lifecycle.has_all_updates = not old
         self._changes.save_groups()
@@ -554,8 +590,8 @@ class ReplayingControlRequests(ControlRequests):
         return self._awaited is not None or any(self._changes.is_change(one) for one in sent if one is not None)
 
     def weights_change(self) -> bool:
-        """Whether a weight update is in progress."""
-        return self.rolling is not None or any(
+        """Whether a weight update of all groups at once is in progress."""
+        return any(
             communicator.in_progress is not None and changes_weights(communicator.in_progress)
             for communicator in self._communicators.values()
         )

@@ -17,14 +17,10 @@ from sglang_kevlar.config.load_records import LastUpdate
 from sglang_kevlar.upstream import hub
 from sglang_kevlar.worker.messages import WEIGHT_WRITERS
 
+#: updates that write a trainer's tensors
+TENSOR_UPDATES = (UpdateWeightsFromDistributedReqInput, UpdateWeightsFromIPCReqInput, UpdateWeightsFromTensorReqInput)
 #: updates that only running processes can receive: they cannot be replayed later
-LIVE_UPDATES = (
-    BeginWeightUpdateReqInput,
-    EndWeightUpdateReqInput,
-    UpdateWeightsFromDistributedReqInput,
-    UpdateWeightsFromIPCReqInput,
-    UpdateWeightsFromTensorReqInput,
-)
+LIVE_UPDATES = (BeginWeightUpdateReqInput, EndWeightUpdateReqInput, *TENSOR_UPDATES)
 
 
 class ServeWeightsReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
@@ -56,6 +52,8 @@ class FetchWeightsReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     endpoints: list[str]
     #: seconds for the whole transfer
     timeout: float
+    #: If the group has found other weights in their files: the id of those that it fetches. Otherwise empty.
+    weights_id: str = ""
 
 
 class FetchWeightsReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]

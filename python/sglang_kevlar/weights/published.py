@@ -2,6 +2,9 @@
 
 FOLDER/weight_v000007/...             or FOLDER/updates/weight_v000007/...
 FOLDER/latest                         a file with the name of that folder, written last
+
+A new run of the trainer may publish other weights under a name that was used before. So the marker counts as new
+whenever it is written, and the files' fingerprint says whether the groups have those weights already.
 """
 
 from __future__ import annotations
@@ -15,7 +18,9 @@ from typing import TYPE_CHECKING, Any
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 
 from sglang_kevlar.config.plan import WEIGHTS_GRACE_S
+from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.weights_name import may_be_same
 from sglang_kevlar.weights.pulled import VERSION, is_delta
 
 if TYPE_CHECKING:
@@ -43,17 +48,28 @@ class Publication:
     name: str
     #: the version that responses report: the number in the folder's name, or else the whole name
     version: str
+    #: the trainer's run; empty if the marker names none
+    run: str = ""
 
 
 def read_marker(text: str) -> Publication | None:
     """Parse the marker. Returns None if it is still empty. Raises ValueError."""
-    name = text.strip().rpartition("/")[2]
+    run, _, name = text.strip().rpartition("/")
     if not text.strip():
         return None
     if name in ("", ".", "..") or len(name) > _MAX_NAME_LENGTH or not name.isprintable():
         raise ValueError(f"{MARKER} must name a folder, got {text[:64]!r}")
     numbered = VERSION.fullmatch(name)
-    return Publication(name, str(int(numbered[1])) if numbered else name)
+    return Publication(name, str(int(numbered[1])) if numbered else name, run)
+
+
+@dataclass(frozen=True)
+class _Marker:
+    publication: Publication
+    #: of the version's folder
+    path: str
+    #: the modification time of the marker
+    written_ns: int
 
 
 class PublishedWeights:
@@ -63,7 +79,7 @@ class PublishedWeights:
         self._folder = Path(folder)
         self._admin = admin
         self._task: asyncio.Task[None] | None = None
-        self._loaded: Publication | None = None
+        self._loaded: _Marker | None = None
         self._error: str | None = None
         self._alone_since: float | None = None
 
@@ -77,7 +93,7 @@ class PublishedWeights:
 
     def status(self) -> dict[str, Any]:
         """The ``published`` section of /kevlar/status."""
-        version = None if self._loaded is None else self._loaded.version
+        version = None if self._loaded is None else self._loaded.publication.version
         return {"folder": str(self._folder), "weight_version": version, "error": self._error}
 
     async def _run(self) -> None:
@@ -97,26 +113,36 @@ class PublishedWeights:
     async def _poll(self) -> bool:
         """Load the newest version if the groups do not have it. Returns False if it could not be loaded."""
         found = await asyncio.to_thread(self._newest)  # a network file system may be slow
-        if found is None or found[0] == self._loaded:
+        if found is None or found == self._loaded:
             self._set_error(None)
             return True
-        publication, path = found
-        changes = self._admin.changes
-        if changes.weights is None or (changes.weights.model_path, changes.weight_version) != (
-            path,
-            publication.version,
-        ):
+        publication, path = found.publication, found.path
+        if not await self._is_served(found):
             update = UpdateWeightFromDiskReqInput(model_path=path, weight_version=publication.version)
             error = await (self._all_at_once(update) if self._is_alone() else self._rolling_update(update))
             if error is not None:
                 self._set_error(f"version {publication.version}: {error}")
                 return False
-        self._loaded = publication
+        self._loaded = found
         self._set_error(None)
         return True
 
-    def _newest(self) -> tuple[Publication, str] | None:
+    async def _is_served(self, marker: _Marker) -> bool:
+        """Whether the groups have these weights, as after a restart of the frontend, or a marker written twice."""
+        changes = self._admin.changes
+        loaded = changes.weights
+        if loaded is None or loaded.model_path != marker.path:
+            return False
+        # A fingerprint only samples the files, so another run's weights are loaded in any case.
+        is_same_run = self._loaded is None or self._loaded.publication.run == marker.publication.run
+        if not is_same_run or changes.weight_version != marker.publication.version:
+            return False
+        files = WeightFiles(marker.path, loaded.load_format or "auto")
+        return may_be_same(await asyncio.to_thread(files.identify), changes.fingerprint)
+
+    def _newest(self) -> _Marker | None:
         try:
+            written_ns = (self._folder / MARKER).stat().st_mtime_ns
             publication = read_marker((self._folder / MARKER).read_text(encoding="utf-8"))
         except FileNotFoundError:
             return None
@@ -128,7 +154,7 @@ class PublishedWeights:
             raise ValueError(f"{MARKER} names {publication.name}, which does not exist")
         if is_delta(path):
             raise ValueError(f"{publication.name} is a delta; only whole checkpoints can be loaded")
-        return publication, str(path)
+        return _Marker(publication, str(path), written_ns)
 
     def _is_alone(self) -> bool:
         """Whether no second group serves, and none is expected soon."""

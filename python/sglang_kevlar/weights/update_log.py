@@ -45,12 +45,14 @@ from sglang.srt.managers.io_struct import (
 
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.config.load_records import LoadRecords
+from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weight_labels import DEFAULT_LABEL, unconfirmed_label
+from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.weights.adapter_replay import ADAPTER_LOADS, undoing
-from sglang_kevlar.weights.messages import LIVE_UPDATES, LOGGED_UPDATE_PREFIX, last_update_of
+from sglang_kevlar.weights.messages import LIVE_UPDATES, LOGGED_UPDATE_PREFIX, TENSOR_UPDATES, last_update_of
 from sglang_kevlar.worker.messages import WEIGHT_UPDATES
 
 logger = logging.getLogger(__name__)
@@ -146,13 +148,32 @@ def changes_weights(request: Any) -> bool:
     return isinstance(request, WEIGHT_UPDATES)
 
 
+@dataclass(eq=False)
+class LoadedFiles:
+    """What the files of some weights held when they were first loaded. Trainers overwrite and delete them later."""
+
+    #: empty for the weights of the command line
+    path: str = ""
+    #: whether they existed on this host
+    were_here: bool = False
+    #: of the tokenizer and the configuration (`upstream.model_files.files_digest`); empty if unknown
+    digest: str = ""
+    #: as the first group has reported it; empty until then
+    fingerprint: str = ""
+
+
+def _are_here(request: UpdateWeightFromDiskReqInput) -> bool:
+    files = WeightFiles(request.model_path, request.load_format or "auto")
+    return os.path.exists(request.model_path) and files.are_complete()
+
+
 @dataclass(frozen=True)
 class _Changes:
     """The combined effect of all updates up to one moment."""
 
     weights: UpdateWeightFromDiskReqInput | None = None
-    #: whether the weight files existed on this host when they were loaded
-    had_files: bool = False
+    #: those that were loaded last; updates in memory come on top of them
+    files: LoadedFiles = field(default_factory=LoadedFiles)
     version: UpdateWeightVersionReqInput | None = None
     adapters: dict[str, tuple[Any, ...]] = field(default_factory=dict)
     #: contains every setting that was changed
@@ -178,6 +199,8 @@ class _Update:
     request: Any
     #: the name of the weights that result from it
     content: WeightsName
+    #: None if it keeps `_Changes.files`
+    files: LoadedFiles | None = None
     #: whether a group has applied it
     is_confirmed: bool = True
     #: until then, the epoch of each group that it was sent to, by the group's name
@@ -201,7 +224,7 @@ class _Saved:
 def _after_update_from_disk(now: _Changes, request: UpdateWeightFromDiskReqInput, content: WeightsName) -> _Changes:
     version = now.version if request.weight_version is None else None
     loaded = replace(now, weights=request, version=version, content=content, not_replayable=None, before=None)
-    loaded = replace(loaded, had_files=os.path.exists(request.model_path), is_rolled_back=False)
+    loaded = replace(loaded, is_rolled_back=False)
     if now.before is None:
         return loaded
     # An update is open, so a starting group must still wait for its end.
@@ -233,7 +256,7 @@ def _without_open_update(now: _Changes) -> _Changes:
     return replace(
         now,
         weights=before.weights,
-        had_files=before.had_files,
+        files=before.files,
         version=before.version,
         content=before.content,
         not_replayable=before.not_replayable,
@@ -243,13 +266,18 @@ def _without_open_update(now: _Changes) -> _Changes:
     )
 
 
-def _without_files(now: _Changes) -> _Changes:
+def _without_files(now: _Changes, problem: str) -> _Changes:
     weights, version = now.weights, now.version
     assert weights is not None
-    why = f"{weights.model_path}, from which the weights came, is gone; update from disk, or restart the server"
+    why = f"{weights.model_path}, from which the weights came, {problem}; update from disk, or restart the server"
     if version is None and weights.weight_version is not None:
         version = UpdateWeightVersionReqInput(new_version=weights.weight_version)
     return replace(now, version=version, not_replayable=why)
+
+
+def _version_of(changes: _Changes) -> str | None:
+    version, weights = changes.version, changes.weights
+    return version.new_version if version is not None else weights and weights.weight_version
 
 
 class UpdateLog:
@@ -286,6 +314,8 @@ class UpdateLog:
         #: `_changes` equals `_settled` with the updates in `_recent` applied, so a recent one can be rolled back.
         self._settled = self._changes
         self._recent: deque[_Update] = deque()
+        #: see `expect`
+        self._digests: deque[tuple[Any, str]] = deque(maxlen=_MAX_RECENT_UPDATES)
         #: inode and modification time of the file when it was last read
         self._file_stamp: tuple[int, int] | None = None
         #: whether a previous frontend, or another of this launch, has left a log
@@ -413,6 +443,21 @@ class UpdateLog:
         else:
             marker.touch()
 
+    def expect(self, request: UpdateWeightFromDiskReqInput, digest: str) -> None:
+        """Note the `LoadedFiles.digest` of an update that may be recorded soon."""
+        self._digests.append((request, digest))
+
+    def _files_after(self, request: Any) -> LoadedFiles | None:
+        if isinstance(request, UpdateWeightFromDiskReqInput):
+            digest = next((digest for expected, digest in self._digests if expected is request), "")
+            return LoadedFiles(request.model_path, _are_here(request), digest)
+        if isinstance(request, TENSOR_UPDATES):
+            serving = [channel.lifecycle for channel in self.channels.values() if channel.lifecycle.is_up_to_date]
+            if serving and all(lifecycle.has_replaced_weights for lifecycle in serving):
+                # The trainer's weights are what its update makes of these.
+                return LoadedFiles(fingerprint=serving[0].identity.fingerprint)
+        return None
+
     def record(self, request: Any, recipients: Collection[Channel] | None = None) -> None:
         """Record a request, unless it changes nothing or is already recorded.
 
@@ -424,13 +469,14 @@ class UpdateLog:
         """
         if self.is_recent(request):
             return
-        update = _Update(request, WeightsName(uuid.uuid4().hex), is_confirmed=recipients is None)
+        content = WeightsName(uuid.uuid4().hex)
+        update = _Update(request, content, self._files_after(request), is_confirmed=recipients is None)
         update.recipients = {channel.place.name: channel.epoch for channel in recipients or ()}
         changes = self._after(self._changes, update)
         if changes is self._changes:
             return
         if isinstance(request, UpdateWeightFromDiskReqInput):
-            request.rid = f"{LOGGED_UPDATE_PREFIX}{update.content}"
+            request.rid = f"{LOGGED_UPDATE_PREFIX}{content}"
         before = self._changes, self._settled, self._recent.copy(), self._had
         self._recent.append(update)
         if len(self._recent) > _MAX_RECENT_UPDATES:
@@ -506,13 +552,45 @@ class UpdateLog:
 
         If the files are gone, the group copies the weights from a peer, as after any update that cannot be replayed.
         """
-        weights = self._changes.weights
-        if weights is None or self._old is not None or self.is_recent(weights):
+        now = self._changes
+        if now.weights is None or now.not_replayable is not None:
             return
-        if self._changes.not_replayable is None and self._changes.had_files and not os.path.exists(weights.model_path):
-            # Later updates, such as a pause, may still be rolled back.
-            self._changes, self._settled = (_without_files(changes) for changes in (self._changes, self._settled))
-            self.save_groups()
+        if now.files.were_here and not _are_here(now.weights):
+            self.give_up_files(now.content, "is gone")
+
+    def give_up_files(self, name: WeightsName, problem: str) -> str:
+        """Stop replaying the update from disk that made the weights ``name``, unless it may still be rolled back.
+
+        ``problem``: with the files, as a predicate. Returns why a group must not serve what it finds in them.
+        """
+        weights = self._changes.weights
+        is_settled = self._old is None and not self.is_recent(weights)
+        if weights is None or name != self._changes.content or not is_settled:
+            return f"the checkpoint from which its weights came {problem}"
+        # Later updates, such as a pause, may still be rolled back.
+        self._changes = _without_files(self._changes, problem)
+        self._settled = _without_files(self._settled, problem)
+        self.save_groups()
+        return str(self._changes.not_replayable)
+
+    def _state_named(self, name: WeightsName) -> _Changes | None:
+        return next((state for state in (self._changes, self._old) if state and state.content == name), None)
+
+    def named_weights(self, found: WeightsIdentity) -> WeightsIdentity | None:
+        """See `core.weight_labels.NamedWeights`. The next `save_groups` persists a first fingerprint."""
+        if (state := self._state_named(found.name)) is None:
+            return None
+        state.files.fingerprint = state.files.fingerprint or found.fingerprint
+        return WeightsIdentity(found.name, self._label_of(state), state.files.fingerprint)
+
+    def files_of(self, name: WeightsName) -> LoadedFiles | None:
+        """Those of the update from disk that the weights ``name`` came from, if there is one."""
+        state = self._state_named(name)
+        return state.files if state is not None and state.files.path else None
+
+    def _label_of(self, state: _Changes) -> str:
+        version = _version_of(state)
+        return self._start_label if version is None else version
 
     def begin_rolling(self, request: UpdateWeightFromDiskReqInput) -> None:
         """Begin a rolling update. No other update may be recorded until `end_rolling`.
@@ -547,6 +625,8 @@ class UpdateLog:
     def _after(self, now: _Changes, update: _Update) -> _Changes:
         """The state after ``update``. Returns the object ``now`` itself if the update changes nothing."""
         request, content = update.request, update.content
+        if update.files is not None:
+            now = replace(now, files=update.files)
         if isinstance(request, UpdateWeightFromDiskReqInput):
             return _after_update_from_disk(now, request, content)
         if isinstance(request, OpenUpdateLost):
@@ -604,14 +684,17 @@ class UpdateLog:
     @property
     def weight_version(self) -> str | None:
         """The weight version, or None if it was never changed."""
-        version, weights = self._changes.version, self._changes.weights
-        return version.new_version if version is not None else weights and weights.weight_version
+        return _version_of(self._changes)
 
     @property
     def label(self) -> str:
         """The weight version, including that of the command line."""
-        version = self.weight_version
-        return self._start_label if version is None else version
+        return self._label_of(self._changes)
+
+    @property
+    def fingerprint(self) -> str:
+        """Of the files from which the weights came; empty if it is unknown."""
+        return self._changes.files.fingerprint
 
     @property
     def is_rolled_back(self) -> bool:

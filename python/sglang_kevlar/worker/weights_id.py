@@ -177,6 +177,11 @@ class LoadedWeightsId:
             "(--disable-features weights-guard accepts that risk)"
         )
 
+    def set_updated(self, weights_id: str) -> None:
+        """An update or a peer has replaced the weights that the rank started with."""
+        self._launch_id = self.for_kv
+        self.value = weights_id
+
     def update_from_disk(self, request: UpdateWeightFromDiskReqInput, update: UpdateHandler, model_config: Any) -> Any:
         """Run SGLang's handler ``update``. The ``rid`` of a successful reply is the id of the new weights."""
         return self.around_update(request, update, partial(self._update_and_identify, update, model_config))
@@ -192,8 +197,7 @@ class LoadedWeightsId:
             if not reply.success and not files.are_complete():
                 reply.message += f" The files of {files.describe()} are missing on this host."
         if reply.success and files.stamps() == stamps:
-            self._launch_id = self.for_kv
-            self.value = weights_id
+            self.set_updated(weights_id)
             reply.rid = weights_id
             model_files.accept_weights(weights_id)
             return reply

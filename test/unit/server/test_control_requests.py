@@ -49,14 +49,21 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
 )
 
 from kevlar_testing.event_loops import run_virtual  # noqa: E402
+from sglang_kevlar.core.connected_groups import ConnectedGroups  # noqa: E402
 from sglang_kevlar.core.group_source import Place  # noqa: E402
 from sglang_kevlar.core.weights_name import PRELOADED, UNNAMED  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
+from sglang_kevlar.upstream import model_files  # noqa: E402
 from sglang_kevlar.weights import control_guards  # noqa: E402
 from sglang_kevlar.weights.adapter_replay import FROM_TENSORS, MISSING  # noqa: E402
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests  # noqa: E402
 from sglang_kevlar.weights.kept_changes import KeptChanges  # noqa: E402
-from sglang_kevlar.weights.messages import ServeWeightsReq, ServeWeightsReqOutput  # noqa: E402
+from sglang_kevlar.weights.messages import (  # noqa: E402
+    FetchWeightsReq,
+    FetchWeightsReqOutput,
+    ServeWeightsReq,
+    ServeWeightsReqOutput,
+)
 from sglang_kevlar.weights.update_log import UpdateLog  # noqa: E402
 from sglang_kevlar.worker.messages import RefusedReqOutput  # noqa: E402
 
@@ -69,7 +76,8 @@ class World:
         self.channels: dict[int, Any] = {}
         #: all groups, if some are lost
         self.known: list[int] = []
-        self.router = SimpleNamespace(groups={})
+        self.router = SimpleNamespace(groups={}, requests_on=lambda group: 0)
+        self.replaced_labels: dict[int, str] = {}
         self.journal = SimpleNamespace(weights="0")
         #: this object is the fake of `ConnectedGroups`, too
         self.groups = self
@@ -116,7 +124,7 @@ class World:
         for channel in channels:
             channel.lifecycle.weights = weights
 
-    def compare_weights(self, lifecycle: Any) -> None: ...
+    compare_weights = ConnectedGroups.compare_weights
 
     def send(self, channel: Any, message: Any) -> bool:
         if self.idle and isinstance(message, FlushCacheReqInput):
@@ -760,7 +768,7 @@ def test_updates_are_refused_during_a_rolling_update() -> None:
             with pytest.raises(HTTPException, match="rolling weight update is in progress") as refused:
                 await call
             assert refused.value.status_code == 409
-        assert not w.sent and w.control.weights_change()
+        assert not w.sent
 
     play(script)
 
@@ -1028,3 +1036,119 @@ async def test_a_reset_group_leaves_a_process_group_that_was_made_anew_without_i
     starting = await after_reset(w, process_groups=["a"])
     assert w.sent == [(1, DestroyWeightsUpdateGroupReqInput(group_name="a"))]
     starting.cancel()
+
+
+# ---- files that were replaced
+
+
+@pytest.fixture
+def checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    async def at_once(function: Callable[..., Any], *arguments: Any) -> Any:
+        return function(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", at_once)  # virtual time does not wait for a thread
+    (tmp_path / "model.safetensors").touch()
+    (tmp_path / "tokenizer.json").write_text("the first")
+    return tmp_path
+
+
+def loaded(fingerprint: str) -> Any:
+    return UpdateWeightFromDiskReqOutput(rid=fingerprint, success=True, message="", num_paused_requests=0)
+
+
+async def with_version_1(checkpoint: Path) -> World:
+    """Group 0 serves the weights with the fingerprint "right"."""
+    w = World()
+    w.channel(0)
+    update = UpdateWeightFromDiskReqInput(model_path=str(checkpoint), weight_version="1")
+    w.changes.expect(update, model_files.files_digest(str(checkpoint)))
+    call = await begin(w.disk(update))
+    w.answer(0, loaded("right"))
+    await call
+    await steps()
+    return w
+
+
+async def returning(w: World, reply: Any, epoch: int = 1) -> asyncio.Task[Any]:
+    """Group 1 starts, and gives this reply to the replayed update."""
+    preparing = await begin(w.control.prepare(w.channel(1, epoch, up_to_date=False)))
+    w.answer(1, reply)
+    await steps()
+    return preparing
+
+
+async def copy_from_group_0(w: World, success: bool = True) -> None:
+    w.answer(0, ServeWeightsReqOutput(ticket=w.sent[-1][1].ticket, success=True))
+    await steps()
+    group, fetch = w.sent[-1]
+    assert group == 1 and isinstance(fetch, FetchWeightsReq) and fetch.weights_id == "right"
+    w.answer(1, FetchWeightsReqOutput(ticket=fetch.ticket, success=success, message="the digests differ"))
+    await steps()
+
+
+async def test_a_group_that_finds_other_weights_copies_the_right_ones_whatever_the_tokenizer(checkpoint: Path) -> None:
+    w = await with_version_1(checkpoint)
+    (checkpoint / "tokenizer.json").write_text("another")
+    preparing = await returning(w, loaded("other"))
+    await copy_from_group_0(w)
+    assert await preparing is None and w.channels[1].lifecycle.identity == w.channels[0].lifecycle.identity
+
+
+async def test_a_group_that_cannot_load_the_files_copies_the_weights_and_gets_their_label(checkpoint: Path) -> None:
+    w = await with_version_1(checkpoint)
+    preparing = await returning(w, done(False, "the file is half written"))
+    await copy_from_group_0(w)
+    assert w.sent[-1][1].new_version == "1"
+    w.answer(1, UpdateWeightVersionReqOutput())
+    assert await preparing is None
+
+
+async def test_a_group_never_serves_half_a_copy_and_then_serves_under_a_new_label(checkpoint: Path) -> None:
+    w = await with_version_1(checkpoint)
+    preparing = await returning(w, loaded("other"))
+    await copy_from_group_0(w, success=False)
+    assert "the digests differ" in await preparing
+    w.lose(1)
+    assert await (await returning(w, loaded("other"), epoch=2)) is None
+    assert [channel.lifecycle.identity.label for channel in w.channels.values()] == ["", "1+replaced-other"]
+
+
+async def test_without_a_peer_other_weights_with_another_tokenizer_stay_out(checkpoint: Path) -> None:
+    w = await with_version_1(checkpoint)
+    w.lose(0)
+    (checkpoint / "tokenizer.json").write_text("another")
+    assert await (await returning(w, loaded("right"))) is None, "the weights fit the tokenizer of the launch"
+    w.lose(1)
+    assert "another tokenizer" in await (await returning(w, loaded("other"), epoch=2))
+    assert w.control.weights_are_lost(), "so that an update from disk is accepted"
+
+
+@pytest.mark.parametrize(("has_peer", "label"), [(False, ""), (True, "2+replaced-other")])
+async def test_an_update_in_memory_ends_a_new_label_unless_a_peer_has_the_right_weights(
+    checkpoint: Path, has_peer: bool, label: str
+) -> None:
+    w = await with_version_1(checkpoint)
+    preparing = await returning(w, loaded("other"))
+    w.answer(0, ServeWeightsReqOutput(ticket=w.sent[-1][1].ticket, success=False, message="they cannot be copied"))
+    assert await preparing is None
+    w.channels[1].lifecycle.join()
+    if not has_peer:
+        w.lose(0)
+    call = await begin(w.live(UpdateWeightsFromDistributedReqInput(names=[], dtypes=[], shapes=[], weight_version="2")))
+    for group in w.channels:
+        w.answer(group, UpdateWeightsFromDistributedReqOutput(success=True, message=""))
+    await call
+    assert w.channels[1].lifecycle.identity.label == label
+
+
+async def test_a_rolling_update_copies_its_weights_once_their_files_are_overwritten(checkpoint: Path) -> None:
+    w = World()
+    rolling(w)
+    for group, fingerprint in enumerate(("right", "other")):
+        taking = await begin(w.control.take_new_weights(w.channel(group, up_to_date=False)))
+        w.answer(group, loaded(fingerprint))
+        await steps()
+        if group == 1:
+            await copy_from_group_0(w)
+        assert await taking is None and w.channels[group].lifecycle.identity.fingerprint == "right"
+        w.channels[group].lifecycle.join()

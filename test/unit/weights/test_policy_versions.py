@@ -31,6 +31,9 @@ from sglang_kevlar.weights.version_gate import PolicyVersions, VersionChangedErr
         ("red blue", {"exact_version": "blue"}, True),
         ("1 2 3 2", {"min_version": 3}, False),  # rolled back
         ("1 2 3 1", {"min_version": 2}, False),  # a new trainer counts from the beginning
+        ("1 1+replaced-0a1b2c3d", {"min_version": 1}, False),
+        ("1 1+replaced-0a1b2c3d", {"exact_version": 1}, False),
+        ("1 1+replaced-0a1b2c3d", {"exact_version": "1+replaced-0a1b2c3d"}, True),
         ("1 2+unconfirmed", {"min_version": 1}, False),
         ("1 2+unconfirmed 2", {"min_version": 1}, True),
         ("default", {"min_version": 0}, True),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ import pytest
 from fastapi import HTTPException
 
 from kevlar_testing.event_loops import run_with_io
+from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.weights import published as published_weights
 from sglang_kevlar.weights.published import Publication, PublishedWeights, read_marker
 
@@ -21,7 +23,7 @@ from sglang_kevlar.weights.published import Publication, PublishedWeights, read_
     ("text", "publication"),
     [
         ("weight_v000007\n", Publication("weight_v000007", "7")),
-        ("run-3/weight_v000000", Publication("weight_v000000", "0")),
+        ("run-3/weight_v000000", Publication("weight_v000000", "0", "run-3")),
         ("best", Publication("best", "best")),
         ("\n", None),
     ],
@@ -65,7 +67,8 @@ class Manager:
         self.error = "no group can load it" if update.weight_version in self.bad else None
         if self.error is None:
             self.loaded.append((update.weight_version, way))
-            self.changes = SimpleNamespace(weights=update, weight_version=update.weight_version)
+            found = WeightFiles(update.model_path).identify()
+            self.changes = SimpleNamespace(weights=update, weight_version=update.weight_version, fingerprint=found)
 
     async def update_weights_from_disk(self, update: Any, _: Any) -> tuple[bool, str, int]:
         self._end(update, "all at once")
@@ -119,6 +122,28 @@ def test_newest_version_is_loaded_once_its_marker_exists(tmp_path: Path) -> None
     # A restarted frontend finds that the groups already have this version.
     play(manager, tmp_path, lambda published: until(lambda: published.status()["weight_version"] == "2"))
     assert len(manager.loaded) == 2
+
+
+@pytest.mark.io
+@pytest.mark.parametrize(
+    ("run", "weights", "loads"), [("b", b"two", 2), ("a", b"two", 2), ("b", b"one", 2), ("a", b"one", 1)]
+)
+async def test_a_name_that_is_published_again_is_loaded_unless_its_weights_serve(
+    tmp_path: Path, run: str, weights: bytes, loads: int
+) -> None:
+    manager = Manager(1, serving=1)
+    published = PublishedWeights(str(tmp_path), manager)  # type: ignore[arg-type]
+    publish(tmp_path, "weight_v000007", marked=False)
+    for second, (name, content) in enumerate([("a", b"one"), (run, weights)]):
+        (tmp_path / "weight_v000007" / "model.bin").write_bytes(content)
+        (tmp_path / "latest").write_text(f"{name}/weight_v000007")
+        os.utime(tmp_path / "latest", (second, second))
+        assert await published._poll()
+    assert len(manager.loaded) == loads
+
+    (tmp_path / "weight_v000007" / "model.bin").write_bytes(b"published while the frontend was down")
+    assert await PublishedWeights(str(tmp_path), manager)._poll()  # type: ignore[arg-type]
+    assert len(manager.loaded) == loads + 1
 
 
 def test_wait_for_a_lost_group_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

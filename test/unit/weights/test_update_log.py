@@ -318,15 +318,19 @@ def test_corpora_are_persisted_up_to_a_limit(tmp_path: Path, monkeypatch: pytest
     assert known() == ["b4"]
 
 
-def test_weights_whose_files_are_gone_are_copied_from_a_group(tmp_path: Path) -> None:
+@pytest.mark.parametrize("keeps_folder", [False, True])
+def test_weights_whose_files_are_gone_are_copied_from_a_group(tmp_path: Path, keeps_folder: bool) -> None:
     """Trainers delete a checkpoint once all groups have loaded it."""
     published = tmp_path / "weight_v000001"
     published.mkdir()
+    (published / "model.safetensors").touch()
     changes = UpdateLog(frozenset(), str(tmp_path / "changes"))
     update = UpdateWeightFromDiskReqInput(model_path=str(published), weight_version="1")
     changes.record(update)
     content = changes.content
-    published.rmdir()
+    (published / "model.safetensors").unlink()
+    if not keeps_folder:
+        published.rmdir()
     changes.check_weight_files()
     assert changes.not_replayable is None, "it may still fail"
     changes.settle([])

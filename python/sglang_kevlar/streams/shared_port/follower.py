@@ -11,7 +11,7 @@ from sglang.srt.managers.io_struct import PauseGenerationReqInput
 from sglang.srt.managers.tokenizer_manager import TokenizerManager
 
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
+from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName, may_be_same
 from sglang_kevlar.streams.shared_port.calls import is_listening
 from sglang_kevlar.weights.rolling_plan import InUse, Progress
 from sglang_kevlar.weights.rolling_state import RollingState
@@ -74,7 +74,8 @@ class Follower(RollingState):
             elif known != (channel.lifecycle.weights, channel.lifecycle.is_updating_weights):
                 channel.lifecycle.is_updating_weights, changed = known[1], True
                 self._connected.set_weights([channel], known[0])
-                self._connected.compare_weights(channel.lifecycle)
+            self._connected.compare_weights(channel.lifecycle)
+        self._weights.show_label()
         return changed
 
     def _state_in_first(self, channel: Channel) -> tuple[WeightsName, bool] | None:
@@ -90,8 +91,13 @@ class Follower(RollingState):
             return changes.content, False
         # Without logged changes, a group has the command line's weights and can serve while the first frontend is down.
         as_started = channel.lifecycle.weights in (CHANGING, AT_START) and changes.is_empty
-        as_started = as_started and (channel.lifecycle.is_up_to_date or not is_listening(self._first))
+        as_started = as_started and (channel.lifecycle.is_up_to_date or self._may_join_alone(channel))
         return (changes.content, False) if as_started else None
+
+    def _may_join_alone(self, channel: Channel) -> bool:
+        """Not with replaced weights, which the next first frontend would overwrite under this frontend's requests."""
+        has_replaced_weights = not may_be_same(channel.lifecycle.identity.fingerprint, self._changes.fingerprint)
+        return not has_replaced_weights and not is_listening(self._first)
 
     async def prepare(self, channel: Channel) -> None:
         """Wait until the first frontend has accepted a starting group."""

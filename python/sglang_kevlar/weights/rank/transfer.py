@@ -37,6 +37,7 @@ from sglang_kevlar.weights.rank.sockets import TransferError, listen
 from sglang_kevlar.weights.rank.source import WeightSource
 from sglang_kevlar.weights.rank.target import WeightTarget
 from sglang_kevlar.worker.messages import WEIGHT_UPDATES, WEIGHT_WRITERS
+from sglang_kevlar.worker.weights_id import loaded_weights_id
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -139,7 +140,8 @@ class RankWeights:
     def fetch(self, request: FetchWeightsReq) -> None:
         """Replace the weights of this rank by those of another group."""
         self._stop_serving("its weights are being replaced")
-        self._begin_change(named=True)
+        # Persistent weights are known by the files that were loaded into their memory, which would be wrong afterwards.
+        self._begin_change(named=not request.weights_id)
         self._expect(request, request.timeout + REPORT_GRACE_S)
         if self._fetching is not None:
             self._report(RankStatement(request.ticket, reason="it is still busy with another transfer", busy=True))
@@ -154,7 +156,7 @@ class RankWeights:
             endpoint = request.endpoints[self._rank]
             network = self._network_of_rank()
             target = WeightTarget(self._memory(), network, endpoint, request.ticket, request.timeout)
-            self._fetching = _Fetch(target, request.ticket)
+            self._fetching = _Fetch(target, request.ticket, request.weights_id)
         except (TransferError, NotCopyableError, keys.ClusterKeyError) as error:
             self._report(RankStatement(request.ticket, reason=str(error)))
 
@@ -167,7 +169,10 @@ class RankWeights:
     def poll(self) -> ServeWeightsReqOutput | FetchWeightsReqOutput | None:
         """Call this after the requests are dispatched. On the first rank, it returns the reply once that is due."""
         if self._fetching is not None and self._fetching.statement is not None:
-            statement, self._fetching = self._fetching.statement, None
+            statement, weights_id = self._fetching.statement, self._fetching.weights_id
+            self._fetching = None
+            if weights_id and not statement.reason:
+                loaded_weights_id.set_updated(weights_id)
             # The cache has KV that was computed with the old weights.
             if not statement.reason and not self._flush():
                 statement = RankStatement(statement.ticket, reason="it was still running requests", busy=True)
@@ -272,9 +277,11 @@ class RankWeights:
 class _Fetch:
     """A transfer to this rank, which runs in a thread of its own."""
 
-    def __init__(self, target: WeightTarget, ticket: str) -> None:
+    def __init__(self, target: WeightTarget, ticket: str, weights_id: str) -> None:
         self._target = target
         self._ticket = ticket
+        #: see `FetchWeightsReq`
+        self.weights_id = weights_id
         #: the result, or None while the transfer is under way
         self.statement: RankStatement | None = None
         threading.Thread(target=self._run, name="weights", daemon=True).start()
