@@ -495,3 +495,13 @@ def unreachable_stores() -> None:
 def weights_without_files() -> None:
     """As with a model in an object store, no rank finds the files of its weights."""
     WeightFiles.find = lambda self: []
+
+
+def uncopyable_weights() -> None:
+    """As with some quantizations, no replica can give its weights to a peer."""
+    from sglang_kevlar.weights.rank import transfer
+
+    def refuse(self: object) -> None:
+        raise transfer.NotCopyableError("these weights cannot be copied")
+
+    transfer.RankWeights._memory = refuse
