@@ -43,7 +43,7 @@ from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.recovery import RESET
 from sglang_kevlar.core.routing import RequestRouter
 from sglang_kevlar.core.weight_labels import FirstWeights, NamedWeights, is_replaced, replaced_label
-from sglang_kevlar.core.weights_name import CHANGING, WeightsName, may_be_same
+from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
 logger = logging.getLogger(__name__)
 
@@ -249,6 +249,8 @@ class ConnectedGroups:
             lifecycle.identify(label="")
             if not self.router.requests_on(lifecycle.group):
                 del self.replaced_labels[lifecycle.group]
+        if lifecycle.identity.label != found.label:
+            self.notify_hooks()
 
     def set_flushing(self, flushing: bool) -> None:
         self.flushing = flushing

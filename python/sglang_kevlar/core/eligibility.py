@@ -219,8 +219,13 @@ def _may_continue(request: InFlight, needed: WeightsIdentity, target: GroupLifec
 
 
 def _with_weights_of_call(request: InFlight, loads: Loads) -> Loads:
-    """Those of ``loads`` that keep a batch, or the choices of n > 1, on one set of weights."""
+    """Those of ``loads`` that keep a batch, or the choices of n > 1, on one set of weights, and whose label a version
+    constraint accepts."""
     call = request.call
-    if call is None or call.identity is None or len(call.requests) < 2 or request.delivered_tokens:
+    if call is None or request.delivered_tokens:
+        return loads
+    if call.has_constraint:
+        loads = {group: load for group, load in loads.items() if not load.lifecycle.has_replaced_weights} or loads
+    if call.identity is None or len(call.requests) < 2:
         return loads
     return {group: load for group, load in loads.items() if not call.identity.differs_from(load.lifecycle.identity)}

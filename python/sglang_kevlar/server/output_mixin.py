@@ -14,6 +14,8 @@ from sglang.srt.managers.tokenizer_manager import ReqState
 from sglang.srt.runtime_context import get_observability
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.weight_labels import true_labels
 from sglang_kevlar.observability.events import Redirect
 from sglang_kevlar.server import response_marks
 from sglang_kevlar.server.failover import SglangFailover
@@ -101,7 +103,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         """An exception at one row of the batch ends that request alone."""
         failover = self.failover
         marked = failover.dispatcher.redirected or failover.journal.marked or self.rolling.in_progress
-        marked = marked or self.has_worker_meta
+        marked = marked or self.has_worker_meta or bool(failover.groups.replaced_labels)
         rids = batch.rids
         states = list(map(self.rid_to_state.get, rids))
         if marked and isinstance(batch, BatchEmbeddingOutput):
@@ -221,10 +223,23 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         # SGLang has filled in the frontend's weight version. The request's group may have another one.
         if (version := self.rolling.version_of(request.entry.weights)) is not None:
             meta_info["weight_version"] = version
+        if request.ran_on is not None and request.ran_on.group in self.failover.groups.replaced_labels:
+            self._relabel(request.ran_on, meta_info)
         if request.worker_meta is not None:
             request.worker_meta.add_to(meta_info)
         if request.entry.redirects or request.entry.marks:
             self._add_marks(request, meta_info)
+
+    def _relabel(self, lifecycle: GroupLifecycle, meta_info: Json) -> None:
+        """The group has, or had, other weights than the version that its scheduler reports (`core.weight_labels`)."""
+        replaced = self.failover.groups.replaced_labels[lifecycle.group]
+        if lifecycle.has_replaced_weights:
+            meta_info["weight_version"] = replaced
+        for field in ("weight_versions", "prefill_weight_versions"):
+            spans = meta_info.get(field, ())
+            labels = true_labels([span["version"] for span in spans], replaced, lifecycle.has_replaced_weights)
+            for span, label in zip(spans, labels, strict=True):
+                span["version"] = label
 
     def _add_marks(self, request: SglangRequest, meta_info: Json) -> None:
         """Most endpoints drop ``meta_info``, so the outcome takes the marks past them, to `server.middleware`."""

@@ -52,10 +52,10 @@ class WeightsAdmin:
         self._groups = frontend.groups
         self._local_groups = frontend.local_groups
         self.process_groups = ProcessGroups(paths, args.control_timeout)
-        #: the label of the weights for new requests, and the one that clients see (`show_label`)
+        #: the label of the weights for new requests, and the one that clients see (`_follow_groups`)
         self._label: str = self.manager.config_value("weight_version")
         self._shown_label = self._label
-        self._failover.hooks.append(_GroupChanges(self.show_label))
+        self._failover.hooks.append(_GroupChanges(self._follow_groups))
         self.policy_versions = PolicyVersions(self._label, paths.versions, paths.frontend == 0, args.hold_queue)
         #: held during an update that the frontend begins and ends on behalf of a trainer (`weights.control_calls`)
         self.implicit_update_lock = asyncio.Lock()
@@ -130,8 +130,8 @@ class WeightsAdmin:
             self._label = weight_version
             self._show(self._replaced_label() or weight_version)
 
-    def show_label(self) -> None:
-        """Call this when a group's label may have changed. While no group serves, clients see the last label."""
+    def _follow_groups(self) -> None:
+        """A group's label may have changed. While no group serves, clients see the last label."""
         label = self._replaced_label() or self._label
         if label != self._shown_label and self.count_up_to_date():
             self._show(label)

@@ -29,6 +29,7 @@ class TwoFrontends:
         changes = SimpleNamespace(
             content="old",
             has_all=lambda group, epoch: True,
+            is_doubtful=lambda channel: False,
             reload_from_disk=self.reload_from_disk,
             restore_weights_id=lambda lifecycle: None,
         )

@@ -71,11 +71,11 @@ class Follower(RollingState):
             if known is None:
                 # The first frontend either restarts a group that missed a change, or brings it up to date.
                 self._failover.resync(channel)
-            elif known != (channel.lifecycle.weights, channel.lifecycle.is_updating_weights):
+                continue
+            if known != (channel.lifecycle.weights, channel.lifecycle.is_updating_weights):
                 channel.lifecycle.is_updating_weights, changed = known[1], True
                 self._connected.set_weights([channel], known[0])
             self._connected.compare_weights(channel.lifecycle)
-        self._weights.show_label()
         return changed
 
     def _state_in_first(self, channel: Channel) -> tuple[WeightsName, bool] | None:
