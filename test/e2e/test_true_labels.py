@@ -108,7 +108,7 @@ def test_a_replica_copies_the_labels_weights_from_its_peer_when_their_files_have
         assert reported_labels(server) == {"1"}
 
 
-@pytest.mark.parametrize("flags", ["", "--frontends 2"])
+@pytest.mark.parametrize("flags", ["", "--tokenizer-worker-num 2"])
 def test_a_lone_replica_serves_an_overwritten_checkpoint_under_a_new_label(other_weights, launch, checkpoint, flags):
     with Server(launch, launch.with_name("log"), "--next-epoch", "off", *flags.split(), groups=1) as server:
         at_launch = sample(server)
