@@ -15,6 +15,7 @@ _ALWAYS_ON = "the feature is on wherever the installed SGLang supports it"
 DELETED = {
     "--allow-version-skew": "it had no effect",
     "--on-corruption discard": "the default also discards KV, and takes a replica that keeps failing out of service",
+    "--outdated-workers": "an outdated worker gets only what the others cannot start soon; `ctl undrain` readmits it",
     "--disable-features hub-pins": "a restart keeps the commit; to load a newer one, update the weights or relaunch",
     "--disable-features file-pins": "a restart keeps the tokenizer and templates; to apply an edit, relaunch",
     "--disable-features update-preload": "a restart loads the launch's weights only if the last update needs them",

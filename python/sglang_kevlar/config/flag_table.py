@@ -713,16 +713,6 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             relay_mode=True,
         ),
     ] = "any"
-    # See `router.workers.weights`.
-    outdated_workers: Annotated[
-        Literal["withhold", "serve"],
-        Flag(
-            "What happens to an external worker that comes back with weights which the others have left at run time. "
-            "withhold: it gets no requests while others serve, until it is updated or `ctl undrain` readmits it. "
-            "serve: it is only reported.",
-            relay_mode=True,
-        ),
-    ] = "withhold"
     router_mode: Annotated[
         Literal["auto", "token", "relay"],
         Flag(

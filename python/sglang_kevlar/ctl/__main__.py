@@ -69,7 +69,7 @@ def _parser() -> argparse.ArgumentParser:
         "drain", parents=[common, timeouts], help="Stop routing requests to a group, and wait until it is empty."
     )
     undrain = commands.add_parser(
-        "undrain", parents=[common], help="Resume routing requests to a drained or withheld group, without a restart."
+        "undrain", parents=[common], help="Resume routing requests to a drained or outdated group, without a restart."
     )
     restart = commands.add_parser(
         "restart", parents=[common, timeouts], help="Drain a group, restart it, and wait until it is ready."

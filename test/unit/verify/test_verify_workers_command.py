@@ -54,7 +54,7 @@ async def test_a_stream_resumes_on_the_other_worker_and_no_worker_gets_an_admin_
     requests = first.requests + second.requests
     assert {path for path, _ in requests} - READ_ONLY == {*APIS}
     limits = [body["sampling_params"]["max_new_tokens"] for path, body in requests if path == "/generate"]
-    assert sorted(limits) == [64 - 24, 64]
+    assert sorted(limits) == [1, 1, 64 - 24, 64], "a probe of each worker's weights, the resume, and the stream"
 
 
 async def test_a_broken_resume_fails_the_command_and_is_named():
