@@ -53,6 +53,16 @@ def test_both_workers_get_the_request_and_the_decode_worker_responds(tmp_path) -
     play(script, tmp_path, how=PAIR)
 
 
+def test_decode_worker_gets_no_kv_of_another_weight_version(tmp_path) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
+        await world.serving(1)
+        await ends(*(world.ask(str(number), [number, *PROMPT], 2) for number in range(6)))
+        assert [len(requests(server)) for server in servers] == [0, 6, 6]
+
+    old, new = ({"info": {"weight_version": version}} for version in ("v1", "v2"))
+    play(script, tmp_path, how=[PREFILL | old, PREFILL | new, DECODE | new])
+
+
 def test_prefill_and_decode_workers_can_be_added_at_run_time(tmp_path) -> None:
     async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
         calls = Calls(world)
