@@ -71,7 +71,7 @@ def _not_among(changes: Iterable[Any], others: Sequence[Any]) -> list[Any]:
 def _failure(reply: Any | None) -> str | None:
     """Why a request with this reply has failed, or None."""
     if reply is None:
-        return NO_REPLY_MARKER
+        return "no answer"
     return None if messages_api.succeeded(reply) else messages_api.error_message(reply)
 
 
@@ -527,6 +527,7 @@ class ReplayingControlRequests(ControlRequests):
             async with asyncio.timeout(self.timeout):
                 return await self._replaying[member]
         except (TimeoutError, ConnectionError):
+            channel.lifecycle.owes_reply = True
             return None
         finally:
             del self._replaying[member]

@@ -73,12 +73,9 @@ MAY_CHANGE_WEIGHTS = (*WEIGHT_WRITERS, FetchWeightsReq)
 #: the types that `worker.messages.register_wire_types` registers with SGLang
 TYPES = (ServeWeightsReq, ServeWeightsReqOutput, FetchWeightsReq, FetchWeightsReqOutput)
 
-#: How the rid begins that the update log gives an update from disk. An older frontend passes on the client's.
-LOGGED_UPDATE_PREFIX = "logged update "
-
 
 def last_update_of(request: UpdateWeightFromDiskReqInput | None) -> LastUpdate | None:
-    """None unless the request has a rid that no other update has."""
-    if request is None or not str(request.rid).startswith(LOGGED_UPDATE_PREFIX):
+    """The update log gives each update from disk a rid that no other one has."""
+    if request is None or request.rid is None:
         return None
     return LastUpdate(request.rid, request.model_path, request.load_format, hub.commit_of(request))

@@ -20,7 +20,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
-from sglang_kevlar.server.control_requests import NO_REPLY_MARKER, spoiled
+from sglang_kevlar.server.control_requests import spoiled
 from sglang_kevlar.server.plugin import OtherFrontends
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests
 from sglang_kevlar.weights.rolling_plan import (
@@ -276,7 +276,7 @@ class RollingUpdater(RollingState):
                 raise _UpdateError(f"{self._lost_groups} worker groups were lost while loading the new weights")
             return False
         update.proven |= reason is None
-        if reason is not None and (self._proven(update) or spoiled(reason) or NO_REPLY_MARKER in reason):
+        if reason is not None and (self._proven(update) or spoiled(reason) or channel.lifecycle.owes_reply):
             # The group restarts, and then gets the weights like any new group.
             self._groups.kill(channel.group, channel.epoch, f"the weight update failed there: {reason}")
         if not update.proven:

@@ -52,7 +52,7 @@ from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.weights.adapter_replay import ADAPTER_LOADS, undoing
-from sglang_kevlar.weights.messages import LIVE_UPDATES, LOGGED_UPDATE_PREFIX, TENSOR_UPDATES, last_update_of
+from sglang_kevlar.weights.messages import LIVE_UPDATES, TENSOR_UPDATES, last_update_of
 from sglang_kevlar.worker.messages import WEIGHT_UPDATES
 
 logger = logging.getLogger(__name__)
@@ -476,7 +476,7 @@ class UpdateLog:
         if changes is self._changes:
             return
         if isinstance(request, UpdateWeightFromDiskReqInput):
-            request.rid = f"{LOGGED_UPDATE_PREFIX}{content}"
+            request.rid = content
         before = self._changes, self._settled, self._recent.copy(), self._had
         self._recent.append(update)
         if len(self._recent) > _MAX_RECENT_UPDATES:

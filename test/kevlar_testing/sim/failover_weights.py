@@ -103,6 +103,7 @@ class SimWeights:
             async with asyncio.timeout(TIMEOUT):
                 success = await self.asked[member]
         except (TimeoutError, ConnectionError):
+            channel.lifecycle.owes_reply = True
             return "no answer"
         finally:
             del self.asked[member]

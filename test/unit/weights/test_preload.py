@@ -211,17 +211,16 @@ def test_in_doubt_a_rank_loads_the_launchs_weights_if_they_exist(host, is_fronte
 def test_a_rolled_back_or_unfinished_rolling_update_is_not_preloaded(host):
     host.logged("step1")
     host.log.retract(host.logged("step2"))
-    host.log.begin_rolling(UpdateWeightFromDiskReqInput(model_path=host.checkpoint("step3")))
-    host.log.proven()
+    host.log.begin_rolling(update := UpdateWeightFromDiskReqInput(model_path=host.checkpoint("step3")))
+    host.log.confirm(update)
     assert host.start() == ["step1"]
     host.log.end_rolling()
     assert host.start() == ["step3"]
 
 
-@pytest.mark.parametrize(("rid", "read"), [("logged update 1", "step1"), ("of an older frontend's client", "launch")])
-def test_on_a_host_without_a_frontend_the_rank_records_the_update(host, rid, read):
-    host.replay(UpdateWeightFromDiskReqInput(model_path=host.checkpoint("step1"), rid=rid))
-    assert host.start() == [read]
+def test_on_a_host_without_a_frontend_the_rank_records_the_update(host):
+    host.replay(UpdateWeightFromDiskReqInput(model_path=host.checkpoint("step1"), rid="1"))
+    assert host.start() == ["step1"]
 
 
 def test_weights_that_are_gone_are_named(host):
