@@ -31,12 +31,15 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightsFromIPCReqInput,
 )
 
-from sglang_kevlar.core.failure import InvalidRequestError
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.failure import RETRY_AFTER_S, InvalidRequestError
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.server.failover import SglangFailover
-from sglang_kevlar.server.fan_out import DpRankReplies, GroupCommunicator, GroupEpoch
+from sglang_kevlar.server.fan_out import ControlCall, DpRankReplies, GroupCommunicator, GroupEpoch, RefusedCallError
 from sglang_kevlar.server.message_validation import check_message
+from sglang_kevlar.server.volatile_state import VolatileState
 from sglang_kevlar.upstream import state
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.worker.messages import RefusedReqOutput
@@ -65,6 +68,19 @@ _NO_CANARY = (
     UpdateWeightsFromDistributedReqInput,
     UpdateWeightsFromIPCReqInput,
 )
+#: Requests in which a process outside the server takes part, which would not do so again.
+_COLLECTIVES = (
+    InitWeightsSendGroupForRemoteInstanceReqInput,
+    InitWeightsUpdateGroupReqInput,
+    SendWeightsToRemoteInstanceReqInput,
+    UpdateWeightsFromDistributedReqInput,
+    UpdateWeightsFromIPCReqInput,
+)
+#: Verdicts that clear a control request. The others do not: it may have broken a feature, left a batch too little
+#: memory, or caused the hang that made an operator restart the group.
+_CLEARING_VERDICTS = (Verdict.DEVICE, Verdict.REQUEST)
+#: how often to check whether lost groups are back
+POLL_INTERVAL_S = 0.1
 #: SGLang's error message contains one of these if a failed update may have changed some or all of the weights.
 _PARTIAL_UPDATE_MARKERS = ("Rolling back", "partially updated", "the cache was not flushed")
 #: how the failure reason of a group that timed out begins
@@ -81,6 +97,11 @@ PIPELINE_FLUSH_S = 5.0
 
 def is_under_load(request: Any) -> bool:
     return isinstance(request, FlushCacheReqInput) and request.rid == _UNDER_LOAD
+
+
+def _never_waits(request: Any) -> bool:
+    """Routers poll the internal state, and must learn of an outage. `core.kv_discards` repeats its flush itself."""
+    return isinstance(request, GetInternalStateReq) or is_under_load(request)
 
 
 def spoiled(why: str) -> bool:
@@ -109,6 +130,7 @@ class ControlRequests:
         self.timeout = timeout
         self._parts = DpRankReplies(parts)
         self._is_paused = False
+        self._volatile = VolatileState()
         #: by the type of the reply
         self._communicators: dict[type, GroupCommunicator] = {}
         #: groups that are being brought up to date, each with its outstanding reply
@@ -136,23 +158,75 @@ class ControlRequests:
         created = self._communicators[answer] = GroupCommunicator(name, self)
         return created
 
-    async def ready(self, name: str, request: Any) -> None:
-        """Wait until the request can be sent. Raises HTTPException if the groups would not survive it."""
+    async def hold(self, call: ControlCall) -> None:
+        """Wait until a group can take the call. Raises HTTPException after --hold-timeout, or if none ever will."""
         await self._failover.first_group()
+        while not self.turns(call.request, call.suspected_in):
+            self._refuse_without_state(call)
+            if (why := self._why_wait_ends(call)) is not None:
+                raise HTTPException(503, f"{call.name}: {why}", {"Retry-After": f"{RETRY_AFTER_S:g}"})
+            self._failover.worker_groups.skip_backoff()
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _refuse_without_state(self, call: ControlCall) -> None:
+        holders, alive = self._volatile.needed_by(call.request), self._alive()
+        if holders is not None and alive.isdisjoint(holders):
+            loss = self._volatile.describe_loss(call.request, alive)
+            self._volatile.finished(call.request)
+            raise RefusedCallError(call.name, f"{loss}; create it again")
+
+    @property
+    def _hold_timeout_s(self) -> float:
+        return self._failover.dispatcher.waiting.queue.timeout_s
+
+    def _why_wait_ends(self, call: ControlCall) -> str | None:
+        if call.is_abandoned or _never_waits(call.request):
+            return "no worker group serves"
+        if clock.monotonic() - call.waits_since < self._hold_timeout_s:
+            return None
+        waited = f"{self._hold_timeout_s:g} s (--hold-timeout)"
+        if call.suspected_in:
+            groups = ", ".join(map(str, sorted(call.suspected_in)))
+            return f"this request may have crashed worker group {groups}, which has not restarted within {waited}"
+        return f"no worker group has served for {waited}"
+
+    async def ready(self, name: str, request: Any) -> None:
+        """Prepare the groups for an attempt. Raises HTTPException if they would not survive it."""
         await self._failover.before_control(request)
 
-    def turns(self, request: Any) -> list[Collection[GroupEpoch]]:
-        """The waves of groups that get the request, in order. Most requests go to the least busy group first.
+    def turns(self, request: Any, first_of: Collection[int] = ()) -> list[Collection[GroupEpoch]]:
+        """The waves of groups that get the request, in order; none if it has to wait.
 
-        If the request crashes that group, the other groups never get it.
+        Most requests go to the least busy group first, so that they crash no other. ``first_of``: if any, that group
+        must be one of these.
         """
         running = {group: load.requests for group, load in self._groups.router.groups.items()}
         members = sorted(self._up_to_date(), key=lambda member: running.get(member[0], 0))
         if is_under_load(request):
             members = [member for member in members if self._groups.channels[member[0]].refusal(_RETRACT) is None]
-        if isinstance(request, _NO_CANARY) or len(members) < 2:
-            return [members] if members else []
-        return [members[:1], members[1:]]
+        if (holders := self._volatile.needed_by(request)) is not None:
+            members = [member for member in members if member in holders]
+        canary = next((member for member in members if not first_of or member[0] in first_of), None)
+        if canary is None:
+            return []
+        if len(members) == 1 or (isinstance(request, _NO_CANARY) and not first_of):
+            return [members]
+        return [[canary], [member for member in members if member != canary]]
+
+    def is_cleared(self, member: GroupEpoch, sent_at: float) -> bool:
+        """Whether a request that was sent at this monotonic time cannot have caused the loss of a group."""
+        incident = self._failover.dispatcher.judge.incident(*member)
+        has_other_cause = incident.facts.is_from_outside or incident.verdict in _CLEARING_VERDICTS
+        return has_other_cause or incident.began_at < sent_at
+
+    def may_repeat(self, call: ControlCall, is_cleared: bool) -> bool:
+        """Whether a call may have another attempt. ``is_cleared``: of the crash that has ended its last one."""
+        has_attempts_left = call.attempts <= self._failover.dispatcher.args.max_redirects
+        needs_lost_state = not is_cleared and self._volatile.needed_by(call.request) is not None
+        return has_attempts_left and not needs_lost_state and not isinstance(call.request, _COLLECTIVES)
+
+    def _alive(self) -> set[GroupEpoch]:
+        return {(c.group, c.epoch) for c in self._groups.channels.values() if not c.lifecycle.is_over}
 
     def _up_to_date(self) -> dict[GroupEpoch, Channel]:
         return {(c.group, c.epoch): c for c in self._groups.channels.values() if c.lifecycle.is_up_to_date}
@@ -233,11 +307,20 @@ class ControlRequests:
 
     def applied(self, request: Any, member: GroupEpoch) -> None:
         """Called when a group has replied that ``request`` has succeeded."""
+        self._volatile.applied(request, member)
 
     def ended(self, request: Any) -> None:
-        """Called when the wait for the replies to ``request`` is over."""
+        """Called when the wait for the replies to an attempt is over."""
         if isinstance(request, FlushCacheReqInput):
             self._groups.set_flushing(False)
+
+    def finished(self, request: Any, replies: Collection[Any]) -> None:
+        """Called after `ended` if a group that got the request is alive, so that no further attempt follows."""
+        if loss := self._volatile.describe_loss(request, self._alive()):
+            logger.warning("%s covers only some worker groups: %s", type(request).__name__, loss)
+            for reply in replies:
+                messages_api.append_note(reply, loss)
+        self._volatile.finished(request)
 
     def _flush_others(self) -> None:
         """Flush the stored KV of groups that are not serving, because it outlives their processes."""

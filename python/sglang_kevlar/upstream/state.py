@@ -1,8 +1,8 @@
 """Lists how each piece of SGLang's per-request state, each message type and each route is handled at a failover.
 
 ``v1_0/state_1_0_1.txt`` lists them, and the tables of older releases add what only those have. They also say whether a
-batch limit may split a prompt that uses a field. Whatever is not listed fails closed: ``scripts/check_upstream.py``
-names it, and a server never treats it as safe.
+batch limit may split a prompt that uses a field, and what a restart does to the state that a route leaves in a rank.
+Whatever is not listed fails closed: ``scripts/check_upstream.py`` names it, and a server never treats it as safe.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ HANDLINGS = {
     "chunks": ("split", "whole"),
     "attributes": ("from the request", "restored", "rebuilt", "local", "not resumed"),
     "messages": ("request", "output", "control", "internal", "refused"),
-    "routes": ("served", "refused"),
+    "routes": ("served", "replayed", "copied", "lost", "refused"),
 }
 _UNLISTED = "it is new in this SGLang release, and has not been checked to keep all worker groups consistent"
 _SECTION = re.compile(

@@ -95,24 +95,24 @@ def _with_begin_and_end(admin: WeightsAdmin, update: Any) -> Any:
         async with admin.implicit_update_lock:
             if not admin.changes.update_open:  # else a previous frontend began it and crashed
                 begin = BeginWeightUpdateReqInput(selector=obj.selector, rid=FOR_TRAINER)
-                done, reason = await _retry_after_group_loss(admin.manager.begin_weight_update, begin)
+                done, reason = await admin.manager.begin_weight_update(begin)
                 if not done:
                     return False, reason
             try:
                 done, reason = await update(obj, *args, **kwargs)
             finally:
-                ended, why = await _retry_after_group_loss(admin.manager.end_weight_update, EndWeightUpdateReqInput())
+                ended, why = await _end_update(admin)
         return done and ended, reason if ended or not done else why
 
     return whole
 
 
-async def _retry_after_group_loss(call: Any, request: Any) -> tuple[bool, str]:
-    """Retry once: one lost group may be a coincidence, but a second one is blamed on the request."""
+async def _end_update(admin: WeightsAdmin) -> tuple[bool, str]:
+    """Try twice, even if the request may have crashed a group: no group restarts while the update is open."""
     try:
-        return await call(request)
+        return await admin.manager.end_weight_update(EndWeightUpdateReqInput())
     except GroupLostError:
-        return await call(request)
+        return await admin.manager.end_weight_update(EndWeightUpdateReqInput())
 
 
 # ---- trainers' process groups

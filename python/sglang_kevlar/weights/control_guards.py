@@ -50,6 +50,8 @@ WEIGHTS = (
     "update_weights_from_ipc",
     "update_weights_from_tensor",
 )
+#: requests that need an open update (`begin_weight_update`)
+PARTS_OF_UPDATE = (EndWeightUpdateReqInput, UpdateWeightsFromDistributedReqInput, UpdateWeightsFromTensorReqInput)
 ROLLED_BACK = (
     "this weight update was rolled back, because all worker groups have restarted since begin_weight_update: "
     "begin it again, and send all of its weights"
@@ -125,11 +127,10 @@ async def why_refused(request: Any, changes: UpdateLog, longest_step: float) -> 
     """
     if isinstance(request, BeginWeightUpdateReqInput) and changes.update_open:
         return "a weight update is open already: call end_weight_update first"
-    inside = (EndWeightUpdateReqInput, UpdateWeightsFromDistributedReqInput, UpdateWeightsFromTensorReqInput)
     begins_for_trainer = isinstance(request, BeginWeightUpdateReqInput) and request.rid == FOR_TRAINER
-    if changes.is_rolled_back and (begins_for_trainer or isinstance(request, inside)):
+    if changes.is_rolled_back and (begins_for_trainer or isinstance(request, PARTS_OF_UPDATE)):
         return ROLLED_BACK
-    if isinstance(request, inside) and not changes.update_open:
+    if isinstance(request, PARTS_OF_UPDATE) and not changes.update_open:
         return "no weight update is open: call begin_weight_update first"
     if changes_weights(request) and GPU_MEMORY_TYPE_WEIGHTS in changes.released and saves_memory():
         return "the memory of the weights is released: call resume_memory_occupation first"

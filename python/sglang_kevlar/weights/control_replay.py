@@ -7,14 +7,16 @@ gets all earlier updates replayed before it serves.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from fastapi import HTTPException
 from sglang.srt.managers.io_struct import (
     BeginWeightUpdateReqInput,
     DestroyWeightsUpdateGroupReqInput,
+    DestroyWeightsUpdateGroupReqOutput,
     FlushCacheReqInput,
     FlushCacheReqOutput,
     InitWeightsUpdateGroupReqInput,
@@ -25,22 +27,30 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightVersionReqInput,
 )
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, PRELOADED, WeightsName
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.control_requests import (
     NO_REPLY_MARKER,
     NO_REPLY_REQUESTS,
+    POLL_INTERVAL_S,
     ControlRequests,
     FlushStoredKv,
     spoiled,
 )
 from sglang_kevlar.server.failover import SglangFailover
-from sglang_kevlar.server.fan_out import GroupEpoch
+from sglang_kevlar.server.fan_out import ControlCall, GroupEpoch, RefusedCallError
 from sglang_kevlar.upstream.adapter import messages_api
 from sglang_kevlar.weights import adapter_replay
 from sglang_kevlar.weights.adapter_replay import ADAPTER_CHANGES, ADAPTER_LOADS
-from sglang_kevlar.weights.control_guards import IDLE_TIMEOUT_S, needs_idle_groups, wait_until_idle
+from sglang_kevlar.weights.control_guards import (
+    IDLE_TIMEOUT_S,
+    PARTS_OF_UPDATE,
+    ROLLED_BACK,
+    needs_idle_groups,
+    wait_until_idle,
+)
 from sglang_kevlar.weights.kept_changes import KeptChanges
 from sglang_kevlar.weights.peer_copy import WeightTransfers
 from sglang_kevlar.weights.replaced_weights import ReplacedWeights
@@ -50,8 +60,9 @@ from sglang_kevlar.weights.update_split import UpdateGroups
 
 logger = logging.getLogger(__name__)
 
-#: how often to check whether lost groups are back
-POLL_INTERVAL_S = 0.1
+
+class _WeightsLostError(Exception):
+    """No group can serve until it gets the update from disk that waits for one."""
 
 
 class _RollingUpdate(Protocol):
@@ -103,6 +114,12 @@ class ReplayingControlRequests(ControlRequests):
         self._awaited: tuple[Any, asyncio.Future[str | None]] | None = None
         #: Whether remote groups have the open update. They may reconnect with it after all groups seemed lost.
         self._update_is_remote = False
+        #: whether the update that was begun last is rolled back, so that no group may get a part that was on its way
+        self._has_lost_update = False
+        #: name of the last weights that a starting group could get neither from files nor from a peer
+        self._unavailable_weights: WeightsName | None = None
+        #: see `UpdateLock.suspended`
+        self.suspend_update_lock: Callable[[], contextlib.AbstractAsyncContextManager[None]] = contextlib.nullcontext
         #: the rolling update in progress, or None
         self.rolling: _RollingUpdate | None = None
         #: see `KeptChangesHooks`
@@ -129,6 +146,32 @@ class ReplayingControlRequests(ControlRequests):
     def may_have_stale_kv(self) -> bool:
         from_disk = self._changes.weights
         return self._changes.not_replayable is not None or (from_disk is not None and not from_disk.flush_cache)
+
+    async def hold(self, call: ControlCall) -> None:
+        others_serve = bool(call.suspected_in and self._up_to_date())
+        blocks_requests = others_serve and changes_weights(call.request)
+        async with self.suspend_update_lock() if blocks_requests else contextlib.nullcontext():
+            await super().hold(call)
+
+    def _why_wait_ends(self, call: ControlCall) -> str | None:
+        self._refuse_part_of_lost_update(call.request)
+        if not self.weights_are_lost() or call.is_abandoned:
+            return super()._why_wait_ends(call)
+        if isinstance(call.request, UpdateWeightFromDiskReqInput):
+            raise _WeightsLostError
+        # Until a start has failed, a group may return with the weights: after a reset, or as a warm standby.
+        if self._unavailable_weights == self._changes.content:
+            return f"no worker group can restart: {self._changes.not_replayable}"
+        return super()._why_wait_ends(call)
+
+    def _refuse_part_of_lost_update(self, request: Any) -> None:
+        if self._has_lost_update and isinstance(request, PARTS_OF_UPDATE):
+            raise RefusedCallError(type(request).__name__, ROLLED_BACK)
+
+    def may_repeat(self, call: ControlCall, is_cleared: bool) -> bool:
+        # No group restarts while an update is open. Without a group, the update is rolled back, and `hold` says so.
+        needs_restart = not is_cleared and self._changes.update_open
+        return super().may_repeat(call, is_cleared) and not needs_restart
 
     async def ready(self, name: str, request: Any) -> None:
         """Wait until the request can be sent. Raises HTTPException 400 if the groups would not survive it."""
@@ -163,6 +206,7 @@ class ReplayingControlRequests(ControlRequests):
         """
         if self.rolling is not None and self._changes.is_change(request):
             raise HTTPException(409, f"{type(request).__name__}: {ROLLING}")
+        self._refuse_part_of_lost_update(request)
         messages = self.update_groups.messages(request, channels.keys())
         if self._changes.is_recent(request):  # the first group has applied it
             # Files may load on one host and not on another, so for them only the group's own reply counts.
@@ -189,6 +233,7 @@ class ReplayingControlRequests(ControlRequests):
     ) -> set[GroupEpoch]:
         weights = changes_weights(request)
         if isinstance(request, BeginWeightUpdateReqInput):
+            self._has_lost_update = False
             self._update_is_remote = any(channel.remote for channel in self._up_to_date().values())
         if weights:
             # Each group gets this mark before the update, so it neither replicates KV nor uses replicas until the
@@ -205,6 +250,7 @@ class ReplayingControlRequests(ControlRequests):
         return sent
 
     def applied(self, request: Any, member: GroupEpoch) -> None:
+        super().applied(request, member)
         if not self._changes.is_recent(request):
             return
         self._changes.confirm(request)
@@ -222,11 +268,14 @@ class ReplayingControlRequests(ControlRequests):
         if isinstance(request, UpdateWeightFromDiskReqInput):
             for channel in self._groups.channels.values():
                 channel.lifecycle.awaits_weights_id = False  # also if the group has refused the update
+        # The communicator still compares the replies, and may roll the request back, in this loop iteration.
+        asyncio.get_running_loop().call_soon(self._settle)
+
+    def finished(self, request: Any, replies: Collection[Any]) -> None:
+        super().finished(request, replies)
         if isinstance(request, ADAPTER_LOADS):
             adapter_replay.drop_tensors(request)
             self._changes.save_groups()  # the next frontend needs the adapter's digest
-        # The communicator still compares the replies, and may roll the request back, in this loop iteration.
-        asyncio.get_running_loop().call_soon(self._settle)
 
     def _settle(self) -> None:
         if self.rolling is None and self._awaited is None:
@@ -237,6 +286,10 @@ class ReplayingControlRequests(ControlRequests):
             communicator = self._communicators[LoRAUpdateOutput]
             if communicator.awaits(member) and isinstance(communicator.in_progress, ADAPTER_LOADS):
                 adapter_replay.compare_digest(communicator.in_progress, reply)
+        if isinstance(reply, DestroyWeightsUpdateGroupReqOutput) and member not in self._replaying:
+            destroy = self._communicators[DestroyWeightsUpdateGroupReqOutput].in_progress
+            if destroy is not None and self.update_groups.has_left(member, destroy):
+                reply.success, reply.message = True, f"worker group {member[0]} has left the group in its restart"
         if isinstance(reply, UpdateWeightFromDiskReqOutput) and reply.success:
             self._on_files_loaded(self._groups.channels[member[0]], reply.rid or "")
         return self._transfers.answer(member, reply) or super().answer(member, reply)
@@ -262,6 +315,7 @@ class ReplayingControlRequests(ControlRequests):
             return
         logger.warning("the last worker group with an open weight update was lost: groups start with the old weights")
         self._changes.roll_back_open_update()
+        self._has_lost_update = True
         self._serve_weights(())
         self.on_rollback()
 
@@ -276,8 +330,7 @@ class ReplayingControlRequests(ControlRequests):
         new weights then replace the lost ones. The first group that starts with them shows whether they can be loaded,
         and its result is returned.
         """
-        await self._failover.first_group()
-        if not self.weights_are_lost():
+        with contextlib.suppress(_WeightsLostError):
             return list(await self._communicators[UpdateWeightFromDiskReqOutput](request))
         if self._awaited is not None:
             raise HTTPException(409, "update_weights_from_disk: another update is already waiting for a worker group")
@@ -285,11 +338,12 @@ class ReplayingControlRequests(ControlRequests):
         self._changes.record(request, recipients=())
         self._serve_weights(())
         self._awaited = (request, asyncio.get_running_loop().create_future())
+        timeout_s = self._hold_timeout_s + self.timeout
         try:
-            async with asyncio.timeout(self.timeout):
+            async with asyncio.timeout(timeout_s):
                 reason = await self._awaited[1]
         except TimeoutError:
-            reason = f"no worker group loaded the weights within {self.timeout:g} s"
+            reason = f"no worker group loaded the weights within {timeout_s:g} s"
         finally:
             self._awaited = None
         if reason is not None:
@@ -390,6 +444,7 @@ class ReplayingControlRequests(ControlRequests):
             if self._needs_peer_copy(fetched):
                 fetched, reason = await self._transfers.bring(channel)
                 if reason is not None:
+                    self._unavailable_weights = None if self._up_to_date() or channel.closed else self._changes.content
                     return reason
                 applied = [change for change in applied if not changes_weights(change)]
                 continue
@@ -444,6 +499,7 @@ class ReplayingControlRequests(ControlRequests):
 
         ``name``: of the weights that the group is to have in the end.
         """
+        sent_at = clock.monotonic()
         reason = await self._idle(channel) if changes_weights(change) else None
         if reason is None:
             try:
@@ -455,7 +511,9 @@ class ReplayingControlRequests(ControlRequests):
                 reason = await self._copy_instead(channel, change, name, reason)
         if reason is None and change is self._changes.weights:
             self._changes.confirm(change)
-        if self._awaited is not None and self._awaited[0] is change and not self._awaited[1].done():
+        is_awaited = self._awaited is not None and self._awaited[0] is change and not self._awaited[1].done()
+        waits_for_next_start = channel.closed and self.is_cleared((channel.group, channel.epoch), sent_at)
+        if self._awaited is not None and is_awaited and not waits_for_next_start:
             self._awaited[1].set_result(reason)
         return reason
 

@@ -70,6 +70,7 @@ class WeightsPlugin(ServerPlugin):
         manager.model_update_lock = UpdateLock(
             frontend.current_call, in_flight, self._control.weights_are_lost, lambda: self._changes.paused
         )
+        self._control.suspend_update_lock = manager.model_update_lock.suspended
         self.admin = WeightsAdmin(self._plan, self._paths, frontend, self._control, self._changes)
         control_calls.install(manager, self.admin)
 

@@ -43,6 +43,8 @@ class UpdateLock:
         self._updates = 0
         self._update = asyncio.Lock()
         self._updated = asyncio.Event()
+        #: whether calls may begin although an update has the lock (`suspended`)
+        self._is_suspended = False
 
     async def is_locked(self) -> bool:
         return self._update.locked() or self._runs()
@@ -51,7 +53,7 @@ class UpdateLock:
     @asynccontextmanager
     async def reader_lock(self) -> AsyncIterator[None]:
         call = self._call()
-        while self._updates:
+        while self._updates and not self._is_suspended:
             await self._updated.wait()
         self._calls.add(call)
         try:
@@ -66,13 +68,30 @@ class UpdateLock:
         self._updated.clear()
         try:
             async with self._update:
-                while self._runs() and not self._is_paused():
-                    await asyncio.sleep(POLL_INTERVAL_S)
+                await self._exclude_calls()
                 yield
         finally:
             self._updates -= 1
             if not self._updates:
+                self._is_suspended = False
                 self._updated.set()
+
+    @asynccontextmanager
+    async def suspended(self) -> AsyncIterator[None]:
+        """Let calls run while the update that has the lock waits for a group's restart, which may take minutes."""
+        if self._update.locked():
+            self._is_suspended = True
+            self._updated.set()
+        yield
+        if self._is_suspended:
+            await self._exclude_calls()
+
+    async def _exclude_calls(self) -> None:
+        self._is_suspended = False
+        if self._updates:
+            self._updated.clear()
+        while self._runs() and not self._is_paused():
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _runs(self) -> bool:
         calls = () if self._weights_are_lost() else self._calls

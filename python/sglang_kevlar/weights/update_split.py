@@ -36,20 +36,24 @@ class UpdateGroups:
         self._ids = ids
         #: name of the process group -> the worker groups in it, each with its epoch
         self._members: dict[str, frozenset[GroupEpoch]] = {}
+        #: the request that has destroyed a process group last, and that group's members
+        self._destroyed: tuple[Any, frozenset[GroupEpoch]] = None, frozenset()
 
     def messages(self, request: Any, serving: Collection[GroupEpoch]) -> dict[GroupEpoch, Any]:
         """The message for each worker group that serves. Raises HTTPException 400 for a request that would hang."""
         if isinstance(request, InitWeightsUpdateGroupReqInput):
             return self._init(request, sorted(serving))
         if isinstance(request, DestroyWeightsUpdateGroupReqInput):
-            self._members.pop(request.group_name, None)
+            if (members := self._members.pop(request.group_name, None)) is not None:
+                self._destroyed = request, members
         elif isinstance(request, UpdateWeightsFromDistributedReqInput):
             members = self._members.get(request.group_name)
             if members is not None and members != frozenset(serving):
                 raise HTTPException(
                     400,
                     f"update_weights_from_distributed: {request.group_name!r} was made with the ranks of "
-                    f"{_names(members)}, and {_names(serving)} serve now; destroy it and create it again",
+                    f"{_names(members)}, and {_names(serving)} serve now, after a restart; destroy it and create it "
+                    "again",
                 )
         elif isinstance(request, UpdateWeightsFromTensorReqInput):
             return self._tensors(request, serving)
@@ -57,6 +61,11 @@ class UpdateGroups:
 
     def __len__(self) -> int:
         return len(self._members)
+
+    def has_left(self, member: GroupEpoch, destroy: Any) -> bool:
+        """Whether a restart has already taken a worker group out of the process group that is being destroyed."""
+        request, members = self._destroyed
+        return request is destroy and member not in members
 
     def forget(self, name: str) -> None:
         """Drop a process group, because stand-in processes (`weights.trainer_groups`) now join it for the ranks."""

@@ -23,18 +23,26 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     AddExternalCorpusReqOutput,
     BeginWeightUpdateReqInput,
     BeginWeightUpdateReqOutput,
+    CheckWeightsReqInput,
+    CheckWeightsReqOutput,
     DestroyWeightsUpdateGroupReqInput,
+    DestroyWeightsUpdateGroupReqOutput,
     EndWeightUpdateReqInput,
     EndWeightUpdateReqOutput,
     FlushCacheReqInput,
     FlushCacheReqOutput,
     FreezeGCReq,
+    GetInternalStateReq,
+    GetInternalStateReqOutput,
     InitWeightsUpdateGroupReqInput,
     InitWeightsUpdateGroupReqOutput,
     LoadLoRAAdapterFromTensorsReqInput,
     LoadLoRAAdapterReqInput,
     LoRAUpdateOutput,
     PauseGenerationReqInput,
+    ProfileReq,
+    ProfileReqOutput,
+    ProfileReqType,
     ReleaseMemoryOccupationReqInput,
     ReleaseMemoryOccupationReqOutput,
     SetInternalStateReq,
@@ -45,11 +53,14 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     UpdateWeightsFromDistributedReqInput,
     UpdateWeightsFromDistributedReqOutput,
     UpdateWeightsFromTensorReqInput,
+    UpdateWeightsFromTensorReqOutput,
     UpdateWeightVersionReqOutput,
 )
 
 from kevlar_testing.event_loops import run_virtual  # noqa: E402
+from sglang_kevlar.core import clock  # noqa: E402
 from sglang_kevlar.core.connected_groups import ConnectedGroups  # noqa: E402
+from sglang_kevlar.core.evidence import FailureFacts, Incident  # noqa: E402
 from sglang_kevlar.core.group_source import Place  # noqa: E402
 from sglang_kevlar.core.weights_name import PRELOADED, UNNAMED  # noqa: E402
 from sglang_kevlar.observability.metrics import NoMetrics  # noqa: E402
@@ -67,6 +78,9 @@ from sglang_kevlar.weights.messages import (  # noqa: E402
 from sglang_kevlar.weights.update_log import UpdateLog  # noqa: E402
 from sglang_kevlar.worker.messages import RefusedReqOutput  # noqa: E402
 
+HOLD_TIMEOUT_S = 60.0
+MAX_REDIRECTS = 3
+
 
 class World:
     """Fake groups that record the messages they are sent. The test triggers their replies."""
@@ -81,7 +95,15 @@ class World:
         self.journal = SimpleNamespace(weights="0")
         #: this object is the fake of `ConnectedGroups`, too
         self.groups = self
-        self.dispatcher = SimpleNamespace(journal=self.journal, in_flight={})
+        #: the verdicts on lost epochs
+        self.incidents: dict[tuple[int, int], Incident] = {}
+        self.dispatcher = SimpleNamespace(
+            journal=self.journal,
+            in_flight={},
+            args=SimpleNamespace(max_redirects=MAX_REDIRECTS),
+            judge=SimpleNamespace(incident=lambda *member: self.incidents[member]),
+            waiting=SimpleNamespace(queue=SimpleNamespace(timeout_s=HOLD_TIMEOUT_S)),
+        )
         self.sent: list[tuple[int, Any]] = []
         self.killed: list[tuple[int, int]] = []
         #: for each flush of the KV of lost groups, the groups that were serving
@@ -93,6 +115,7 @@ class World:
         self.changes = UpdateLog(frozenset(), file and str(file))
         self.worker_groups = SimpleNamespace(
             kill=lambda group, epoch, why: self.killed.append((group, epoch)),
+            skip_backoff=lambda: None,
             ids=lambda: sorted(self.known or self.channels),
         )
         self.control = ReplayingControlRequests(
@@ -145,8 +168,12 @@ class World:
         )
         return self.channels[group]
 
-    def lose(self, group: int) -> None:
+    def lose(self, group: int, is_killed: bool = False, failed_s_ago: float = 0.0) -> None:
+        """``is_killed``: by a signal from outside, which clears all requests."""
         channel = self.channels.pop(group)
+        facts = FailureFacts(is_from_outside=is_killed)
+        began_at = clock.monotonic() - failed_s_ago
+        self.incidents[group, channel.epoch] = Incident(group, channel.epoch, facts=facts, began_at=began_at)
         channel.closed = True
         channel.lifecycle.end("lost")
         self.control.group_lost((group, channel.epoch))
@@ -191,18 +218,233 @@ def load(name: str = "a") -> Any:
     return LoadLoRAAdapterReqInput(lora_name=name, lora_path="/p")
 
 
-def test_request_that_crashes_a_group_is_neither_forwarded_nor_replayed() -> None:
+async def restart(w: World, group: int, epoch: int) -> None:
+    """The group serves again, and a call that waits has noticed."""
+    w.channel(group, epoch)
+    await asyncio.sleep(1)
+
+
+def recipients(w: World) -> list[int]:
+    return [group for group, _ in w.sent]
+
+
+def test_request_that_crashes_a_group_twice_is_neither_forwarded_nor_replayed() -> None:
     async def script(w: World) -> None:
         w.channel(0), w.channel(1)
         call = await begin(w.lora(load()))
         assert len(w.changes.replay()) == 1
         w.lose(0)
-        with pytest.raises(
-            HTTPException, match="worker group 0 was lost while handling this request, which is not sent"
-        ):
+        await asyncio.sleep(10)
+        assert w.changes.replay() == [] and not call.done()
+        await restart(w, 0, 2)
+        w.lose(0)
+        with pytest.raises(HTTPException, match=r"worker group 0 was lost while handling this request \(attempt 2\)"):
             await call
-        assert [group for group, _ in w.sent] == [0]
-        assert w.changes.replay() == [] and await w.control.prepare(w.channel(0, 2, up_to_date=False)) is None
+        assert recipients(w) == [0, 0]
+        assert w.changes.replay() == [] and await w.control.prepare(w.channel(0, 3, up_to_date=False)) is None
+
+    play(script)
+
+
+def test_a_suspected_update_is_tried_on_its_restarted_group_first_with_a_whole_timeout() -> None:
+    async def script(w: World) -> None:
+        w.channel(0), w.channel(1)
+        call = await begin(w.control.update_weights_from_disk(update := disk()))
+        await asyncio.sleep(w.control.timeout - 2)
+        w.lose(0)
+        await asyncio.sleep(HOLD_TIMEOUT_S - 2)
+        await restart(w, 0, 2)
+        await asyncio.sleep(w.control.timeout - 2)
+        for group in (0, 1):
+            w.answer(group, done())
+            await steps()
+        assert [reply.success for reply in await call] == [True, True]
+        assert recipients(w) == [0, 0, 1] and w.changes.replay() == [update] and not w.killed
+
+    play(script)
+
+
+@pytest.mark.parametrize("loss", [{"is_killed": True}, {"failed_s_ago": 1.0}], ids=["cleared", "not begun"])
+def test_an_update_that_is_not_to_blame_goes_to_another_group_at_once(loss: dict[str, Any]) -> None:
+    async def script(w: World) -> None:
+        w.channel(0), w.channel(1)
+        call = await begin(w.control.update_weights_from_disk(update := disk()))
+        w.lose(0, **loss)
+        await steps()
+        w.answer(1, done())
+        assert (await call)[0].success and recipients(w) == [0, 1] and w.changes.replay() == [update]
+
+    play(script)
+
+
+def test_a_call_that_loses_group_after_group_ends_at_max_redirects() -> None:
+    async def script(w: World) -> None:
+        call = await begin(w.lora(load()))
+        for epoch in range(1 + MAX_REDIRECTS):
+            await restart(w, 0, epoch)
+            w.lose(0, is_killed=True)
+        with pytest.raises(HTTPException, match="attempt 4"):
+            await call
+
+    play(script)
+
+
+def test_a_suspected_call_fails_if_its_group_does_not_return() -> None:
+    async def script(w: World) -> None:
+        w.channel(0), w.channel(1)
+        call = await begin(w.lora(load()))
+        w.lose(0)
+        with pytest.raises(HTTPException, match="may have crashed worker group 0, which has not restarted within 60 s"):
+            await call
+        assert recipients(w) == [0]
+
+    play(script)
+
+
+def test_calls_wait_for_the_only_group_each_up_to_the_hold_timeout() -> None:
+    async def script(w: World) -> None:
+        early = [await begin(w.flush(FlushCacheReqInput())) for _ in range(2)]
+        await asyncio.sleep(HOLD_TIMEOUT_S / 2)
+        late = await begin(w.flush(FlushCacheReqInput()))
+        await asyncio.sleep(HOLD_TIMEOUT_S / 2 + 1)
+        assert [call.exception().status_code for call in early] == [503, 503]
+        await restart(w, 0, 2)
+        assert (await late)[0].success
+
+    play(script)
+
+
+def test_a_waiting_update_whose_caller_has_left_is_never_sent() -> None:
+    async def script(w: World) -> None:
+        (await begin(w.control.update_weights_from_disk(disk()))).cancel()
+        await asyncio.sleep(1)
+        await restart(w, 0, 2)
+        assert not w.sent and w.changes.is_empty
+
+    play(script)
+
+
+def test_polls_and_discards_do_not_wait_for_a_group() -> None:
+    async def script(w: World) -> None:
+        poll = w.control.communicator("state", GetInternalStateReqOutput)(GetInternalStateReq())
+        for call in (poll, w.control.flush_under_load()):
+            assert (await begin(call)).exception().status_code == 503
+
+    play(script)
+
+
+def test_a_collective_is_not_repeated() -> None:
+    async def script(w: World) -> None:
+        w.channel(0)
+        call = await begin(w.live(live()))
+        w.lose(0, is_killed=True)
+        with pytest.raises(HTTPException, match="attempt 1"):
+            await call
+
+    play(script)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_bucket_of_an_open_update_goes_to_another_group_only_if_it_is_cleared(is_killed: bool) -> None:
+    async def script(w: World) -> None:
+        w.channel(0), w.channel(1)
+        w.changes.record(BeginWeightUpdateReqInput())
+        bucket = UpdateWeightsFromTensorReqInput(serialized_named_tensors=[b"", b""])
+        call = await begin(w.control.communicator("tensor", UpdateWeightsFromTensorReqOutput)(bucket))
+        w.lose(0, is_killed)
+        await steps()
+        if is_killed:
+            w.answer(1, UpdateWeightsFromTensorReqOutput(success=True, message=""))
+            assert (await call)[0].success
+        else:
+            assert call.exception().status_code == 500 and recipients(w) == [0]
+
+    play(script)
+
+
+def test_a_bucket_never_reaches_a_group_that_has_restarted_since_its_update_began() -> None:
+    """The flush before the bucket survives the crash."""
+
+    async def script(w: World) -> None:
+        w.idle = False
+        w.channel(0)
+        w.changes.record(BeginWeightUpdateReqInput())
+        bucket = UpdateWeightsFromTensorReqInput(serialized_named_tensors=[b"", b""], flush_cache=True)
+        call = await begin(w.control.communicator("tensor", UpdateWeightsFromTensorReqOutput)(bucket))
+        w.lose(0, is_killed=True)
+        w.idle = True
+        await restart(w, 0, 2)
+        with pytest.raises(HTTPException, match="was rolled back"):
+            await call
+        assert all(message is not bucket for _, message in w.sent)
+
+    play(script)
+
+
+def test_when_the_weights_turn_out_to_be_lost_only_an_update_from_disk_keeps_waiting() -> None:
+    async def script(w: World) -> None:
+        w.changes.record(live())
+        flush = await begin(w.flush(FlushCacheReqInput()))
+        assert not flush.done(), "a reset may bring the weights back"
+        assert await w.control.prepare(w.channel(0, 2, up_to_date=False)) is not None
+        w.lose(0)
+        with pytest.raises(HTTPException, match="no worker group can restart: model weights were changed"):
+            await flush
+        call = await begin(w.control.update_weights_from_disk(disk()))
+        await begin(w.control.prepare(w.channel(0, 3, up_to_date=False)))
+        w.lose(0, is_killed=True)
+        await begin(w.control.prepare(w.channel(0, 4, up_to_date=False)))
+        w.answer(0, done())
+        assert (await call)[0].success
+
+    play(script)
+
+
+@pytest.mark.parametrize(
+    ("create", "use", "reply"),
+    [
+        (ProfileReq(), ProfileReq(req_type=ProfileReqType.STOP_PROFILE), ProfileReqOutput),
+        (CheckWeightsReqInput(action="snapshot"), CheckWeightsReqInput(action="compare"), CheckWeightsReqOutput),
+    ],
+    ids=["profile", "snapshot"],
+)
+@pytest.mark.parametrize("restarted", [[0], [0, 1]])
+def test_a_call_that_needs_lost_state_goes_to_its_holders_or_names_the_restart(
+    create: Any, use: Any, reply: type, restarted: list[int]
+) -> None:
+    async def script(w: World) -> None:
+        ask = w.control.communicator("ask", reply)
+        w.channel(0), w.channel(1)
+        await begin(ask(create))
+        for group in (0, 1):
+            w.answer(group, reply(success=True, message="done"))
+            await steps()
+        for group in restarted:
+            w.lose(group)
+            await restart(w, group, 2)
+        w.sent.clear()
+        call = await begin(ask(use))
+        if restarted == [0]:
+            w.answer(1, reply(success=True, message="done"))
+            (result,) = await call
+            assert recipients(w) == [1] and "lost in the restart of worker group 0" in result.message
+        else:
+            assert "lost in the restart of worker group 0, 1" in call.exception().detail and not w.sent
+
+    play(script)
+
+
+def test_a_process_group_can_be_destroyed_after_a_member_has_restarted() -> None:
+    async def script(w: World) -> None:
+        destroy = w.control.communicator("destroy", DestroyWeightsUpdateGroupReqOutput)
+        w.channel(0)
+        w.control.broadcast(init(3))
+        w.lose(0)
+        await restart(w, 0, 2)
+        for is_known in (True, False):
+            call = await begin(destroy(DestroyWeightsUpdateGroupReqInput(group_name="t")))
+            w.answer(0, DestroyWeightsUpdateGroupReqOutput(success=False, message="it does not exist"))
+            assert (await call)[0].success is is_known
 
     play(script)
 
@@ -898,7 +1140,7 @@ async def test_an_update_is_rolled_back_when_its_last_group_is_lost_while_it_end
     w.changes.record(BeginWeightUpdateReqInput())
     ending = await begin(w.control.communicator("end", EndWeightUpdateReqOutput)(EndWeightUpdateReqInput()))
     w.lose(0)
-    with pytest.raises(HTTPException, match="lost before they replied"):
+    with pytest.raises(HTTPException, match="was rolled back"):
         await ending
     assert w.changes.is_rolled_back and w.changes.is_empty
 

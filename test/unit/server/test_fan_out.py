@@ -34,6 +34,16 @@ class Groups:
         self.timeout = timeout
         self.ask = GroupCommunicator("do_it", self)  # type: ignore[arg-type]
 
+    async def hold(self, call: Any) -> None: ...
+
+    def is_cleared(self, member: tuple[int, int], sent_at: float) -> bool:
+        return False
+
+    def may_repeat(self, call: Any, is_cleared: bool) -> bool:
+        return False
+
+    def finished(self, request: Any, replies: Any) -> None: ...
+
     async def ready(self, name: str, request: Any) -> None: ...
 
     def applied(self, request: Any, member: tuple[int, int]) -> None: ...
@@ -41,7 +51,7 @@ class Groups:
     def ended(self, request: Any) -> None:
         self.over.append(request)
 
-    def turns(self, request: Any) -> list[Any]:
+    def turns(self, request: Any, first_of: Any) -> list[Any]:
         if self.first is None:
             return [self.members] if self.members else []
         return [[self.first], self.members - {self.first}]
@@ -78,14 +88,6 @@ async def test_checksums_count_once_only_if_all_groups_agree():
     one, same, other = (CheckWeightsReqOutput(success=True, message="", payload=[each]) for each in "aab")
     assert await Groups(A, B).call("x", (A, one), (B, same)) == [one]
     assert await Groups(A, B).call("x", (A, one), (B, other)) == [one, other]
-
-
-async def test_a_call_fails_when_no_group_serves():
-    groups = Groups()
-    with pytest.raises(HTTPException) as raised:
-        await groups.ask("x")
-    assert raised.value.status_code == 503 and "do_it" in raised.value.detail
-    assert groups.undone == [("x", set())]
 
 
 async def test_timeout_error_names_the_group_that_did_not_reply():
@@ -133,7 +135,7 @@ async def test_the_reply_of_a_group_that_is_lost_afterwards_does_not_count():
     assert not groups.disagreed
 
 
-async def test_a_call_fails_when_all_groups_are_lost():
+async def test_a_call_that_cannot_be_repeated_fails_when_all_groups_are_lost():
     groups = Groups(A)
     call = asyncio.ensure_future(groups.ask("x"))
     while not groups.sent:
@@ -141,7 +143,7 @@ async def test_a_call_fails_when_all_groups_are_lost():
     groups.ask.on_group_lost(A)
     with pytest.raises(HTTPException) as raised:
         await call
-    assert raised.value.status_code == 503 and "lost" in raised.value.detail
+    assert raised.value.status_code == 500 and "lost" in raised.value.detail
     assert groups.undone == [("x", set())]  # or the fatal request would be replayed to each new group
 
 

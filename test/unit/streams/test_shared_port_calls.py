@@ -164,7 +164,7 @@ def test_unknown_calls_and_wrong_arguments_are_refused(name: str, arguments: tup
     [
         HTTPException(503, {"message": "later"}, {"Retry-After": "5"}),
         RefusedCallError("slow_down", "too slow"),
-        GroupLostError("begin_weight_update", "0"),
+        GroupLostError("begin_weight_update", [(0, 1)], attempts=1),
     ],
 )
 def test_an_http_error_keeps_its_class_status_and_detail(error: HTTPException) -> None:

@@ -221,6 +221,33 @@ def test_an_update_that_waits_for_requests_proceeds_when_they_are_paused(manager
     run(manager, test)
 
 
+def test_requests_run_while_an_update_waits_for_a_restart(manager: Any) -> None:
+    async def test() -> None:
+        lock, held = manager.model_update_lock, manager.failover.dispatcher.in_flight
+        is_back = asyncio.Event()
+
+        async def update() -> None:
+            async with lock.writer_lock:
+                async with lock.suspended():
+                    await is_back.wait()
+                assert not held
+
+        updating = asyncio.create_task(update())
+        await asyncio.sleep(0)
+        during = Client(manager, text="a")
+        await until(lambda: held)
+        is_back.set()
+        await asyncio.sleep(0)
+        after = Client(manager, text="b")
+        await asyncio.sleep(0.1)
+        assert len(held) == 1 and not updating.done()
+        await during.leave()
+        await updating
+        await after.leave()
+
+    run(manager, test)
+
+
 def test_pause_with_abort_also_aborts_requests_paused_in_place(manager: Any) -> None:
     """Groups do not run these requests until they are ordered to retract them, so SGLang would wait for ever."""
 
@@ -268,7 +295,7 @@ def test_memory_is_released_and_resumed_once(released: str, call: Any, left: lis
     assert control_guards.drop_applied_tags(call, changes) is bool(left) and call.tags == left
 
 
-def test_begin_and_end_of_an_update_survive_a_group_crash(manager: Any) -> None:
+def test_the_end_of_an_implicit_update_survives_a_group_crash(manager: Any) -> None:
     """Another group then executes the call. After a second crash, the call counts as the cause."""
     lives: dict[str, int] = {}
 
@@ -276,7 +303,7 @@ def test_begin_and_end_of_an_update_survive_a_group_crash(manager: Any) -> None:
         async def answer(request: Any) -> list[Any]:
             if lives[name]:
                 lives[name] -= 1
-                raise GroupLostError(name, "0")
+                raise GroupLostError(name, [(0, 1)], attempts=1)
             manager.changes.record(request)
             return [SimpleNamespace(success=True, message=name)]
 
@@ -285,13 +312,11 @@ def test_begin_and_end_of_an_update_survive_a_group_crash(manager: Any) -> None:
     async def test() -> None:
         for name in ("begin_weight_update", "end_weight_update", "update_weights_from_tensor"):
             setattr(manager, f"{name}_communicator", dying(name))
-        for name in ("begin_weight_update", "end_weight_update"):
-            lives.update(begin_weight_update=0, end_weight_update=0, update_weights_from_tensor=0)
-            lives[name] = 1
-            assert await manager.update_weights_from_tensor(TENSORS) == (True, "update_weights_from_tensor")
-            lives[name] = 2
-            with pytest.raises(GroupLostError):
-                await manager.update_weights_from_tensor(TENSORS)
+        lives.update(begin_weight_update=0, end_weight_update=1, update_weights_from_tensor=0)
+        assert await manager.update_weights_from_tensor(TENSORS) == (True, "update_weights_from_tensor")
+        lives["end_weight_update"] = 2
+        with pytest.raises(GroupLostError):
+            await manager.update_weights_from_tensor(TENSORS)
 
     run(manager, test)
 
