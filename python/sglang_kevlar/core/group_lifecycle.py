@@ -116,7 +116,7 @@ class GroupLifecycle:
         self.slowdown = 1.0
         #: whether a slow group may have recovered, which only a request can show
         self.needs_speed_trial = False
-        #: whether a request that was replayed to it got no reply in time, so that it may be carried out yet
+        #: whether it has not replied to the last request that was replayed to it, and so may carry that out yet
         self.owes_reply = False
         #: whether the group is being drained for a rolling weight update
         self.is_updating_weights = False

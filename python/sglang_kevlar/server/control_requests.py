@@ -83,8 +83,6 @@ _CLEARING_VERDICTS = (Verdict.DEVICE, Verdict.REQUEST)
 POLL_INTERVAL_S = 0.1
 #: SGLang's error message contains one of these if a failed update may have changed some or all of the weights.
 _PARTIAL_UPDATE_MARKERS = ("Rolling back", "partially updated", "the cache was not flushed")
-#: how the failure reason of a group that timed out begins
-NO_REPLY_MARKER = "no answer"
 #: the ``rid`` of a flush that does not wait for running requests
 _UNDER_LOAD = "kevlar-under-load"
 _RETRACT = PauseGenerationReqInput(mode="retract")
@@ -375,8 +373,13 @@ class ControlRequests:
         restarted."""
         return False
 
-    def none_succeeded(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None:
-        """Called when the request is not known to have succeeded on any group."""
+    def none_succeeded(
+        self, request: Any, name: str, failed: dict[GroupEpoch, str], timed_out: Collection[GroupEpoch] = ()
+    ) -> None:
+        """Called when the request is not known to have succeeded on any group.
+
+        ``timed_out``: the groups in ``failed`` that have not replied.
+        """
 
     @staticmethod
     def check(request: Any, channels: Iterable[Channel]) -> None:

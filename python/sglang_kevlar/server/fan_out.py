@@ -124,7 +124,9 @@ class Broadcaster(Protocol):
 
     def disagree(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> bool: ...
 
-    def none_succeeded(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None: ...
+    def none_succeeded(
+        self, request: Any, name: str, failed: dict[GroupEpoch, str], timed_out: Collection[GroupEpoch] = ()
+    ) -> None: ...
 
 
 class GroupCommunicator:
@@ -238,9 +240,9 @@ class GroupCommunicator:
         why = {member: messages_api.error_message(reply) for member, reply in failed.items()}
         within = f"within {self._control.timeout:g} s"
         # A group that timed out counts as failed, because its late reply is never compared with the others.
-        why |= dict.fromkeys(timed_out, f"no answer {within}")  # callers match `control_requests.NO_REPLY_MARKER`
+        why |= dict.fromkeys(timed_out, f"no answer {within}")
         if not succeeded:
-            self._control.none_succeeded(request, self._name, why)
+            self._control.none_succeeded(request, self._name, why, timed_out)
         elif why and self._control.disagree(request, self._name, why):
             note = "; ".join(
                 f"worker group {group} failed and is restarting: {reason}" for (group, _), reason in why.items()

@@ -32,7 +32,6 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import AT_START, CHANGING, PRELOADED, WeightsName
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.control_requests import (
-    NO_REPLY_MARKER,
     NO_REPLY_REQUESTS,
     POLL_INTERVAL_S,
     ControlRequests,
@@ -507,7 +506,7 @@ class ReplayingControlRequests(ControlRequests):
             except OSError as error:
                 return f"its update cannot be saved to the update log: {error}"
             reason = await self._replay(channel, change)
-            if reason is not None and changes_weights(change) and NO_REPLY_MARKER not in reason:
+            if reason is not None and changes_weights(change) and not channel.lifecycle.owes_reply:
                 reason = await self._copy_instead(channel, change, name, reason)
         if reason is None and change is self._changes.weights:
             self._changes.confirm(change)
@@ -580,12 +579,14 @@ class ReplayingControlRequests(ControlRequests):
         """
         member = (channel.group, channel.epoch)
         self._replaying[member] = asyncio.get_running_loop().create_future()
+        channel.lifecycle.owes_reply = True
         try:
             self._groups.send(channel, request)
             async with asyncio.timeout(self.timeout):
-                return await self._replaying[member]
+                reply = await self._replaying[member]
+            channel.lifecycle.owes_reply = False
+            return reply
         except (TimeoutError, ConnectionError):
-            channel.lifecycle.owes_reply = True
             return None
         finally:
             del self._replaying[member]
@@ -608,7 +609,9 @@ class ReplayingControlRequests(ControlRequests):
             self._restart(group, epoch, f"{name} failed there: {why}")
         return True
 
-    def none_succeeded(self, request: Any, name: str, failed: dict[GroupEpoch, str]) -> None:
+    def none_succeeded(
+        self, request: Any, name: str, failed: dict[GroupEpoch, str], timed_out: Collection[GroupEpoch] = ()
+    ) -> None:
         """Roll back a request that no group is known to have applied, so that new groups do not get it.
 
         Groups that did not reply may have applied it anyway, and others may have a mix of old and new weights. Both are
@@ -619,7 +622,7 @@ class ReplayingControlRequests(ControlRequests):
             self._retract(request, name)
             self._roll_back_lost_update()  # the request may have been the end of that update
         for (group, epoch), why in failed.items():
-            if spoiled(why) or (is_change and why.startswith(NO_REPLY_MARKER)):
+            if spoiled(why) or (is_change and (group, epoch) in timed_out):
                 self._restart(group, epoch, f"{name} failed there: {why}")
 
     def _restart(self, group: int, epoch: int, why: str) -> None:

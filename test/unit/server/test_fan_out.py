@@ -64,7 +64,7 @@ class Groups:
         self.disagreed.append((name, set(failed)))
         return self.disagreement_ends_them
 
-    def none_succeeded(self, request: Any, name: str, failed: dict[tuple[int, int], str]) -> None:
+    def none_succeeded(self, request: Any, name: str, failed: dict[tuple[int, int], str], timed_out: Any = ()) -> None:
         self.undone.append((request, set(failed)))
 
     async def call(self, request: Any, *answers: tuple[tuple[int, int], Any]) -> list[Any]:
