@@ -146,8 +146,9 @@ class WeightsAdmin:
         return serving[0].identity.label if serving and all(each.has_replaced_weights for each in serving) else ""
 
     def _show(self, label: str) -> None:
-        self._shown_label = label
-        TokenizerManager._update_weight_version_if_provided(self.manager, label)
+        if label != self._shown_label:
+            self._shown_label = label
+            TokenizerManager._update_weight_version_if_provided(self.manager, label)
         self.policy_versions.publish(label)
 
     async def resolve_name(self, request: object) -> None:

@@ -537,7 +537,8 @@ class ReplayingControlRequests(ControlRequests):
         channel.lifecycle.weights = name
         self._groups.compare_weights(channel.lifecycle)
         channel.lifecycle.has_all_updates = not old
-        self._changes.save_groups()
+        # Also if no update has changed it, so that a reset does not inherit that of an earlier epoch.
+        self._changes.set_weights_id(channel, channel.lifecycle.identity.fingerprint)
         self._replayed[channel.group, channel.epoch] = [one for one in applied if self._changes.is_recent(one)]
 
     async def _replay(self, channel: Channel, change: Any) -> str | None:
