@@ -20,6 +20,7 @@ from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.context_limits import with_context
 from sglang_kevlar.core.eligibility import Eligibility
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
+from sglang_kevlar.core.faults import AttemptBudget
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_source import CannotSendError, Channel
@@ -54,6 +55,11 @@ NOT_SERVED = "the weights that it began with are no longer served"
 UNKNOWN_WEIGHTS = "it was resumed on a worker group whose weights are not known to be the same"
 MIXED_CALL = "its prompts or choices ran on different weights"
 OUTDATED_WEIGHTS = "its worker has restarted with weights that the other workers have left"
+
+
+def owes_abort(request: InFlight) -> bool:
+    """See `AttemptBudget.owes_abort`."""
+    return request.budget is not None and request.budget.owes_abort(request.delivered_tokens)
 
 
 @dataclass(eq=False, repr=False)
@@ -390,7 +396,7 @@ class Dispatcher(Generic[RequestT]):
         if self.groups.limits_may_lapse:
             self.follow_limits()
         for request in self.waiting.take_to_start_again():
-            self._start_again(self.in_flight[request.entry.rid])
+            self._drop_output(self.in_flight[request.entry.rid])
             self._hold_accepted(self.in_flight[request.entry.rid])
         self._refuse_in_portions(self.waiting.take_streams_without_weights())
         self.pump()
@@ -510,7 +516,7 @@ class Dispatcher(Generic[RequestT]):
             self.end_aborted(request, self.make_abort(rid=entry.rid))
             return
         if self.eligibility.must_start_again(request):
-            self._start_again(request)
+            self._drop_output(request)
         is_served = self.eligibility.is_served(request)
         # While a group serves, `dispatch_held` checks for refusals instead, because it splits that work into portions.
         is_judged_later = is_served or self.judge.standing(request) is Standing.ACCUSED
@@ -522,19 +528,49 @@ class Dispatcher(Generic[RequestT]):
         if not is_served:
             self.events.held(entry.rid)
 
-    def _start_again(self, request: RequestT) -> None:
+    def start_again(self, request: RequestT) -> bool:
+        """A request cannot be resumed. Returns whether it starts again, because its client has none of its tokens."""
         entry = request.entry
-        logger.info("Request %r starts again: its weights are gone, and its client has no output yet", entry.rid)
+        # Without a fault, the same would happen again.
+        was_interrupted = entry.was_accepted or entry.resends > 0
+        is_wanted = not (request.ended or request.abort_requested or request.is_probe)
+        if not (entry.delivered and request.may_start_again and was_interrupted and is_wanted):
+            return False
+        request.budget = request.budget or AttemptBudget()
+        if request.budget.restarts >= self.args.max_redirects:
+            return False
+        request.budget.restarts += 1
+        if entry.attempt is None:
+            self.waiting.remove(entry.rid)
+        else:
+            self._take_off(request, Cause.QUEUE_MOVE if self.journal.is_migratable(entry) else Cause.FAILOVER)
+        request.cause = Cause.FAILOVER
+        request.preferred_group = None
+        self._drop_output(request)
+        self._hold_accepted(request)
+        asyncio.get_running_loop().call_soon(self.pump)
+        return True
+
+    def _drop_output(self, request: RequestT) -> None:
+        entry = request.entry
+        logger.info("Request %r starts again: it cannot be resumed, and its client has no output yet", entry.rid)
         self.journal.start_again(entry)
         request.forget_output()
+        request.refused_by = frozenset()
+        if request.budget is not None:
+            request.budget.forget_output()
         self.clients.forget_output(entry.rid)
 
     def try_elsewhere(self, request: RequestT, needs_tokens: int = 0, may_wait: bool = False) -> bool:
-        """The request's group has refused it. Returns whether it goes to another group, or back to its origin.
+        """The request's group has refused it. Returns whether it goes to another group or back to its origin, or else
+        starts again.
 
         ``needs_tokens``: the context that it needs, if the group is too small. Other refusals count only after a move
         by choice. ``may_wait``: hold the request if only a group that is starting or drained is large enough.
         """
+        return self._move_refused(request, needs_tokens, may_wait) or (not needs_tokens and self.start_again(request))
+
+    def _move_refused(self, request: RequestT, needs_tokens: int, may_wait: bool) -> bool:
         eligibility = self.eligibility
         here = self._channel_of(request).lifecycle
         if here.known.is_borrowed:
@@ -687,16 +723,30 @@ class Dispatcher(Generic[RequestT]):
             self.clients.finish_aborted(self._abort_for(request.entry.rid, abort))
             self.close(request.entry)
 
+    def pass_on_abort(self, request: RequestT) -> None:
+        """End a request that `owes_abort`, with the tokens that it has."""
+        request.abort_requested = True
+        if request.entry.attempt is not None:
+            self.abort_attempt(request)
+        self.end_aborted(request, self.make_abort(abort_message="Aborted"))
+
     def _refuse_soon(self, request: RequestT, failure: Failure) -> None:
         """Refuse a request in the next loop iteration, because SGLang still looks the request up in this one."""
         asyncio.get_running_loop().call_soon(self.refuse, request, failure)
 
     def refuse(self, request: RequestT, failure: Failure, aborts: bool = False) -> None:
         """End a request with an error that names it. Its client never gets a silently different response.
-        ``aborts``: its group, if it is on one, has not ended it."""
+        ``aborts``: its group, if it is on one, has not ended it.
+
+        A request that only cannot be resumed starts again instead, if it may, or else gets the abort that it is owed.
+        """
         rid = request.entry.rid
         if self.in_flight.get(rid) is not request:
             return
+        if failure.kind == "not_continuable" and self.start_again(request):
+            return
+        if failure.kind in ("not_continuable", "weights") and owes_abort(request):
+            return self.pass_on_abort(request)
         if aborts and request.entry.attempt is not None:
             self.abort_attempt(request)
         self.events.refused(rid, failure.kind, failure.message)

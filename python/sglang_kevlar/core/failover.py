@@ -132,6 +132,9 @@ class Failover(ABC, Generic[RequestT]):
                 await asyncio.sleep(0)  # hundreds of groups may become suspect at once, and each takes some ms
             await self.drainer.poll()
             await self.rebalancer.poll()
+            if self.retries.aborts:
+                async with self.lock:
+                    self.retries.pass_on_aborts()
             self.dispatcher.poll()
             self._events.waiting(self.wait_reasons())
             has_requests = len(self.dispatcher.waiting) > 0 or self.groups.count_borrowed() > 0

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -65,6 +65,12 @@ class Fault:
     #: of a `TOO_LONG`: the lengths that the worker has named; 0 if it has not
     prompt_tokens: int = 0
     max_new_tokens: int = 0
+    #: of an `ABORT`: whether the client's API returns it with token ids, from which the client can continue
+    is_returnable: bool = False
+
+
+ABORT = Fault(FaultKind.ABORT, 503, "the worker aborted it")
+RETURNABLE_ABORT = replace(ABORT, is_returnable=True)
 
 
 class Step(Enum):
@@ -137,6 +143,10 @@ class AttemptBudget:
         self._waits_since: float | None = None
         #: whether the client gets a worker's error, so that nothing else may retry the request
         self.has_passed_on = False
+        #: `Situation.output` when the request last moved after a returnable abort; None if it never has
+        self._output_at_abort: int | None = None
+        #: how often it has started again because it could not be resumed
+        self.restarts = 0
 
     def decide(self, fault: Fault, at: Situation, now: float) -> Decision:
         has_progressed, self._output = at.output > self._output, at.output
@@ -157,7 +167,19 @@ class AttemptBudget:
         else:
             decision = Decision(Step.PASS_ON)
         self.has_passed_on |= decision.step is Step.PASS_ON
+        if fault.is_returnable and decision.step is Step.MIGRATE:
+            self._output_at_abort = at.output
         return decision
+
+    def owes_abort(self, output: int) -> bool:
+        """Whether the request has had no output since an abort that its client has not got (`core.pause_aborts`)."""
+        return self._output_at_abort is not None and output <= self._output_at_abort
+
+    def forget_output(self) -> None:
+        """The request starts again."""
+        self._output = 0
+        if self._output_at_abort is not None:
+            self._output_at_abort = 0
 
     def forget_refusals(self) -> None:
         """Let the request try every group again, and wait anew."""

@@ -68,6 +68,8 @@ class Channel:
     remote = False
     #: whether a group that has requests keeps sending messages, so that `received` shows its progress
     reports_progress = True
+    #: whether an external worker is paused, or has just become unready for a reason that is not known yet
+    may_be_paused = False
 
     def __init__(self, lifecycle: GroupLifecycle, place: Place) -> None:
         self.lifecycle = lifecycle

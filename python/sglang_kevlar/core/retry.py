@@ -22,12 +22,13 @@ from typing import Any
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
-from sglang_kevlar.core.faults import AttemptBudget, Fault, FaultKind, Situation, Step
+from sglang_kevlar.core.faults import RETURNABLE_ABORT, AttemptBudget, Fault, FaultKind, Situation, Step
 from sglang_kevlar.core.finish_reasons import Reason, is_internal_error, is_non_finite
 from sglang_kevlar.core.group_limits import PROMPT_MARGIN_TOKENS
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import InFlight, PendingRetry
 from sglang_kevlar.core.kv_discards import KvDiscards
+from sglang_kevlar.core.pause_aborts import PauseAborts
 from sglang_kevlar.core.placement import Cause
 
 logger = logging.getLogger(__name__)
@@ -39,6 +40,9 @@ class Retries:
     groups: ConnectedGroups
     dispatcher: Dispatcher[Any]
     discards: KvDiscards
+
+    def __post_init__(self) -> None:
+        self.aborts = PauseAborts(self.dispatcher)
 
     def intercept(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
         """Inspect an output. Returns True if it is a failure after which the request is retried, so that the client
@@ -84,6 +88,8 @@ class Retries:
                 reason = {"type": "abort", "status_code": fault.status, "message": fault.message}
                 is_settled = not fault.blames_worker or decision.group == attempt.group
                 _note_failure(request, reason, array("q"), is_settled)
+            elif fault.is_returnable:
+                self.aborts.watch(request)
             dispatcher.abort_attempt(request)
             dispatcher.relocate(request, Cause.RETRY, decision.group)
         elif decision.step is not Step.PASS_ON and self._has_lost_weights(request):
@@ -93,6 +99,12 @@ class Retries:
             return decision.step
         dispatcher.pump()
         return Step.END
+
+    def pass_on_aborts(self) -> None:
+        """Move the `PauseAborts.stranded` requests on, or else give their clients the abort."""
+        for request in self.aborts.stranded():
+            if request.entry.attempt is None or self.on_fault(request, RETURNABLE_ABORT) is Step.PASS_ON:
+                self.dispatcher.pass_on_abort(request)
 
     def _has_lost_weights(self, request: InFlight) -> bool:
         """Whether a stream's worker has got other weights since its last token, as by a restart behind a proxy."""
@@ -133,7 +145,9 @@ class Retries:
         why_final = entry.non_resumable_reason if entry.has_begun or entry.delivered else None
         has_run = entry.redirects > entry.uncounted_migrations or entry.resends or request.delivered_tokens
         others = self.other_groups(request, group) if may_migrate else []
-        if fault.kind is FaultKind.QUEUE_FULL and not request.delivered_tokens:
+        if fault.kind is FaultKind.ABORT:
+            others = self.aborts.targets(fault, others)
+        elif fault.kind is FaultKind.QUEUE_FULL and not request.delivered_tokens:
             loads = self.groups.router.groups
             others = [
                 other

@@ -57,6 +57,8 @@ class SglangRequest(InFlight):
         #: whether the client gets tokens before the end. `message` is a stream for most other requests too.
         self.is_streamed = isinstance(message, TokenizedGenerateReqInput) and bool(message.stream)
         self.has_stop_strings = bool(message.sampling_params.stop_strs or message.sampling_params.stop_regex_strs)
+        #: how many of the delivered tokens are reasoning, as of the last output that went through the endpoint
+        self.reasoning_tokens = 0
         #: how many tokens the current group recomputed
         self.recomputed_now = 0
         #: fields of ``meta_info`` that only the group knows
@@ -109,6 +111,7 @@ class SglangRequest(InFlight):
     def forget_output(self) -> None:
         super().forget_output()
         self.worker_meta = None
+        self.reasoning_tokens = 0
 
     def for_attempt(self, attempt: Attempt, other_host: bool = False) -> TokenizedRequest:
         """A copy of the message for this attempt. The original stays unchanged for later attempts."""

@@ -90,8 +90,9 @@ class OutcomeMiddleware:
             return
         # For a resumable stream, `streams.resumable.run` has already set the outcome.
         outcome = scope.setdefault(SCOPE_KEY, RequestOutcome())
+        outcome.path = scope.get("path", "")
         outcome.headers = scope["headers"]
-        outcome.marks = background_marks.recall(scope.get("path", "")) or outcome.marks
+        outcome.marks = background_marks.recall(outcome.path) or outcome.marks
         # With this version Starlette leaves disconnect detection to this class. Its own costs 0.2 ms.
         scope["asgi"] = {**scope.get("asgi", {}), "spec_version": "2.4"}
         response = _GuardedResponse(scope, outcome, receive, send)

@@ -57,7 +57,8 @@ class RequestOutcome:
     on_dispatch: Callable[[], None] | None = None
     #: whether a sub-request has a grammar, which only its group can refuse, and which the client should get a 400 for
     has_unchecked_grammar: bool = False
-    #: the headers of the HTTP request
+    #: the path and the headers of the HTTP request
+    path: str = ""
     headers: Sequence[tuple[bytes, bytes]] = ()
     #: whether the endpoint has returned or raised
     has_ended: bool = False

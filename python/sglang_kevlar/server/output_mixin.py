@@ -17,7 +17,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.weight_labels import true_labels
 from sglang_kevlar.observability.events import Redirect
-from sglang_kevlar.server import response_marks
+from sglang_kevlar.server import aborted_output, response_marks
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.server.output_processor import SKIPPED_RID
@@ -112,6 +112,8 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         elif marked and batch.customized_info is None:
             # SGLang calls `update_request_meta_info`, where we add our metadata, only if this field is set.
             batch.customized_info = {}
+        if not isinstance(batch, BatchEmbeddingOutput) and any(batch.reasoning_tokens or ()):
+            self._note_reasoning(rids, batch.reasoning_tokens)
         while True:
             batch.rids = rows = _Rows(rids)
             try:
@@ -127,6 +129,12 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
                     self.rid_to_state.setdefault(rids[failed], state)  # SGLang forgets a request at its last output
                 self.failover.dispatcher.fail(rids[failed], error)
                 rids = [SKIPPED_RID] * (failed + 1) + rids[failed + 1 :]
+
+    def _note_reasoning(self, rids: list[str], counts: list[int]) -> None:
+        """SGLang does not keep these counts, which `aborted_output` needs."""
+        for request, count in zip(map(self.failover.dispatcher.in_flight.get, rids), counts, strict=True):
+            if request is not None:
+                request.reasoning_tokens = count
 
     # ---- observability, which SGLang runs inside that loop, and whose failure no client should notice
 
@@ -178,11 +186,10 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
             return
         if state is None:
             return
-        entry, meta_info = self.failover.journal.get(abort.rid), state.out_list[-1]["meta_info"]
+        meta_info = state.out_list[-1]["meta_info"]
         self._complete_meta_info(meta_info)
-        if entry is not None and entry.delivered:
-            # SGLang expects such an abort only before the first token, and reports no token counts.
-            meta_info.update(prompt_tokens=entry.prompt_tokens, cached_tokens=entry.cached_tokens)
+        if request is not None and isinstance(state.obj, GenerateReqInput):
+            aborted_output.complete(meta_info, request, state)
         if isinstance(state.obj, GenerateReqInput) and state.obj.stream and self.incremental_streaming_output:
             # SGLang repeats the whole text and the last token here. An incremental stream's client would append both.
             state.out_list[-1].update(text="", output_ids=[])

@@ -33,7 +33,8 @@ from sglang_kevlar.upstream.adapter import http_api
 
 #: the keywords of `ExternalWorkerWorld.ask` that are not sampling parameters
 _FIELDS = (
-    "stream", "return_hidden_states", "return_logprob", "logprob_start_len", "routed_dp_rank", "disagg_prefill_dp_rank"
+    "stream", "return_hidden_states", "return_routed_experts", "return_logprob", "logprob_start_len", "routed_dp_rank",
+    "disagg_prefill_dp_rank",
 )  # fmt: skip
 
 
@@ -82,6 +83,7 @@ class ExternalWorkerWorld(ResponseSink):
         #: the id and the headers that the client of each request has given
         self.client_rid: str | None = None
         self.headers: list[tuple[bytes, bytes]] = []
+        self.path = "/generate"
         channels = TokenModeChannels(
             lambda: Model(Letters()),
             self._client_request,
@@ -100,7 +102,7 @@ class ExternalWorkerWorld(ResponseSink):
         self.failover = self.actor
 
     def _client_request(self, _: str) -> ClientRequest:
-        return ClientRequest(self.original, self.client_rid, self.headers)
+        return ClientRequest(self.original, self.client_rid, self.headers, self.path)
 
     def load(self, group: int) -> int:
         known = self.actor.groups.router.groups.get(group)
@@ -132,7 +134,11 @@ class ExternalWorkerWorld(ResponseSink):
                 client.end(batch.finished_reasons[i])
 
     def finish_aborted(self, abort: AbortReq) -> None:
-        self.clients[abort.rid].end(abort.finished_reason)
+        self.clients[abort.rid].end(abort.finished_reason or {"type": "abort"})
+
+    def forget_output(self, rid: str) -> None:
+        client = self.clients[rid]
+        client.tokens, client.text = [], ""
 
     def delivered_text(self, rid: str) -> str:
         return self.clients[rid].text

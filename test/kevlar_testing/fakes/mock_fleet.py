@@ -30,6 +30,13 @@ class Result(NamedTuple):
     message: str = ""
 
 
+class Sample(NamedTuple):
+    """A response of ``/generate``, which may be partial."""
+
+    finish: str
+    tokens: list[int]
+
+
 class Fleet:
     """Mock workers behind a router in one of the two modes."""
 
@@ -65,6 +72,18 @@ class Fleet:
         await eventually(lambda: any(job.tokens[5:] for each in self.workers for job in {*each.jobs} - known))
         return result
 
+    async def sample(self, prompt: list[int], tokens: int, stream: bool, **fields: Any) -> Sample:
+        """Ask as a trainer does. ``fields``: those of the request that are no sampling parameters."""
+        if not isinstance(self._front, Router):
+            client = self._front.ask(f"s{next(self._numbers)}", prompt, tokens, stream=stream, **fields)
+            await client.ended.wait()
+            return Sample(client.reason.get("message" if client.reason.get("status_code") else "type"), client.tokens)
+        params = {"max_new_tokens": tokens, "temperature": 0}
+        body = {"input_ids": prompt, "sampling_params": params, "stream": stream, **fields}
+        last = _last_event((await self._front.ask("/generate", body)).body)
+        assert "meta_info" in last, last
+        return Sample(last["meta_info"]["finish_reason"]["type"], last["output_ids"])
+
     async def _parsed(
         self, prompt: list[int], tokens: int, stream: bool, rid: str | None, adapter: str | None
     ) -> Result:
@@ -82,10 +101,14 @@ class Fleet:
         response = await self._front.ask("/generate", body)
         if response.status != 200:
             return Result(False, response.status, response.body.decode())
-        last = json.loads(response.body.removesuffix(b"data: [DONE]\n\n").split(b"data: ")[-1])
+        last = _last_event(response.body)
         if "error" in last:
             return Result(False, last["error"]["code"], last["error"]["message"])
         return _result(last["output_ids"] == answer(prompt, tokens), last["meta_info"]["finish_reason"])
+
+
+def _last_event(body: bytes) -> Any:
+    return json.loads(body.removesuffix(b"data: [DONE]\n\n").split(b"data: ")[-1])
 
 
 def _result(is_right: bool, reason: dict[str, Any]) -> Result:

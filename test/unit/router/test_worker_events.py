@@ -69,7 +69,7 @@ ENDINGS = [
 def test_client_gets_no_part_of_a_fault_until_it_is_released(path, has_output, ending, kind, is_one_read) -> None:
     taken: list[bytes] = []
     faults: list[Fault] = []
-    gate = FaultGate(path, False, taken.append, faults.append, lambda: has_output)
+    gate = FaultGate(path, False, taken.append, lambda fault, _: faults.append(fault), lambda: has_output)
     events = [event(text="a"), *ending]
     for read in [b"".join(events)] if is_one_read else events:
         gate.feed(read)

@@ -32,7 +32,7 @@ from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.faults import FaultError, ResendError
 from sglang_kevlar.router.workers.http import ServerConnection, parsed
 from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError
-from sglang_kevlar.router.workers.worker_channel import ChannelTask, WorkerChannel
+from sglang_kevlar.router.workers.worker_channel import NATIVE_PATH, ChannelTask, WorkerChannel
 from sglang_kevlar.server import response_marks
 from sglang_kevlar.server.midstream_errors import is_stream
 
@@ -83,6 +83,9 @@ class RelayAttempt(ChannelTask):
         self._is_on_short_worker = self._context.failover.groups.limits.is_short(channel.server.limits)
         worker = WorkerClient(channel, self.rid, request.job.http, request.prompt, self._on_sending, self._is_current)
         self._worker = worker
+        channel.paths[self.rid] = request.job.http.path
+        if request.job.http.path == NATIVE_PATH:
+            worker.on_abort = request.withheld_abort.keep_event
         if self._entry.redirects:
             report = MigrationReport(self._context.events, self._entry, request.job.http.path, channel.server)
             request.migration = worker.migration = report
@@ -285,25 +288,31 @@ class RelayAttempt(ChannelTask):
             await self._worker.check_status(status, parsed(body))
         elif routes.is_resumable(path):
             fault = fault_in_body(body, path, channel.pairs is not None)
+        as_sent = body
+        if fault is not None and fault.kind is FaultKind.ABORT and path == NATIVE_PATH:
+            body = self._request.withheld_abort.keep_body(body)
         if fault is not None and await channel.recover(self.rid, fault):
             raise ResendError
         if self._is_current():
-            as_sent = body
-            if status == 200 and (migration := self._worker.migration) is not None:
-                migration.read_body(body)
-                body = migration.marked(body)
-            if self._is_on_short_worker:
-                self._mark_if_truncated(body)
-            if status == 200 and self._entry.marks:
-                body = response_marks.in_body(body, self._entry.marks)
-            if body is not as_sent:
-                connection.headers[:] = [
-                    (name, b"%d" % len(body) if name.lower() == b"content-length" else value)
-                    for name, value in connection.headers
-                ]
-            self._start(status, connection, b"")
-            self._response.finish(body)
-            self._note_progress()
+            self._send_whole(status, connection, body, as_sent)
+
+    def _send_whole(self, status: int, connection: ServerConnection, body: bytes, as_sent: bytes) -> None:
+        """``as_sent``: this worker's response, which ``body`` may replace."""
+        if status == 200 and (migration := self._worker.migration) is not None:
+            migration.read_body(as_sent)
+            body = migration.marked(body)
+        if self._is_on_short_worker:
+            self._mark_if_truncated(body)
+        if status == 200 and self._entry.marks:
+            body = response_marks.in_body(body, self._entry.marks)
+        if body is not as_sent:
+            connection.headers[:] = [
+                (name, b"%d" % len(body) if name.lower() == b"content-length" else value)
+                for name, value in connection.headers
+            ]
+        self._start(status, connection, b"")
+        self._response.finish(body)
+        self._note_progress()
 
     def _start(self, status: int, connection: ServerConnection, first_chunk: bytes) -> None:
         self._is_refusal = status >= 400 or first_chunk.startswith(ERROR_EVENT)

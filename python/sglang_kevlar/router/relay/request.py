@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sglang_kevlar.core.context_limits import ContextNeed
+from sglang_kevlar.core.dispatcher import owes_abort
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Attempt, Entry
@@ -19,7 +20,9 @@ from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate, ignores_eos
-from sglang_kevlar.router.relay.resume.stream import RelayedStream
+from sglang_kevlar.router.relay.resume.stream import CannotResumeError, RelayedStream
+from sglang_kevlar.router.relay.resume.transcript import TranscriptLostError
+from sglang_kevlar.router.relay.withheld_abort import WithheldAbort
 from sglang_kevlar.router.shared.output_limit import output_limit
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
@@ -76,6 +79,7 @@ class RelayedRequest(InFlight):
         self.unrecorded_events: Callable[[], int] = int
         #: of the last attempt; None unless the request has migrated
         self.migration: MigrationReport | None = None
+        self.withheld_abort = WithheldAbort()
 
     @property
     def blocks(self) -> array[int]:
@@ -145,6 +149,25 @@ class RelayedRequest(InFlight):
     def close(self) -> None:
         if self.migration is not None:
             self.migration.close()
+        if self.abort_requested and owes_abort(self) and not self.response.has_ended:
+            self.task = asyncio.get_running_loop().create_task(self._end_with_abort(self.task))
+        else:
+            self._release()
+
+    async def _end_with_abort(self, last_attempt: asyncio.Task[Any] | None) -> None:
+        try:
+            if last_attempt is not None:
+                await asyncio.wait([last_attempt])  # it is cancelled, and must let go of the stream first
+            if self.job.http.is_streamed:
+                await self.withheld_abort.end_stream(self.response, self.stream, self.entry.marks)
+            else:
+                self.withheld_abort.send_body(self.response, self.entry.marks)
+        except (CannotResumeError, TranscriptLostError) as why:
+            self.fail(Failure(502, f"request {self.entry.rid}: a pause has aborted it, and {why}", "not_continuable"))
+        finally:
+            self._release()
+
+    def _release(self) -> None:
         if self.stream is not None:
             self.stream.close()
         # `Dispatcher.refuse` reports its failure right after this call.

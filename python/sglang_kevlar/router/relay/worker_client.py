@@ -10,7 +10,7 @@ from typing import Any, NoReturn, TypeAlias
 
 import msgspec
 
-from sglang_kevlar.core.faults import Fault
+from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.marks import Marks
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
@@ -80,6 +80,8 @@ class WorkerClient:
         self.migration: MigrationReport | None = None
         #: gets the marks in the events of `stream`, which a resume would drop when it rebuilds them for the client
         self.on_marks: Callable[[Marks], None] = lambda marks: None
+        #: gets an event that reports an abort, before the core decides whether the client gets it
+        self.on_abort: Callable[[bytes], None] = lambda event: None
 
     @property
     def facts(self) -> ServerFacts:
@@ -127,8 +129,10 @@ class WorkerClient:
                 if is_over:
                     connection.close()
 
-        def on_fault(fault: Fault) -> None:
+        def on_fault(fault: Fault, event: bytes) -> None:
             nonlocal deciding
+            if fault.kind is FaultKind.ABORT:
+                self.on_abort(event)
             deciding = asyncio.get_running_loop().create_task(decide(fault))
 
         gate = FaultGate(path, channel.pairs is not None, take, on_fault, has_output)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from sglang_kevlar.core.faults import Fault
+from sglang_kevlar.core.faults import ABORT, Fault
 from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.http import message_of, parsed
 from sglang_kevlar.router.workers.partial_events import PartialEvents
@@ -72,10 +72,11 @@ class FaultGate:
         path: str,
         is_decode_worker: bool,
         take: Callable[[bytes], bool | None],
-        on_fault: Callable[[Fault], None],
+        on_fault: Callable[[Fault, bytes], None],
         has_output: Callable[[], bool],
     ) -> None:
-        """``on_fault`` is called once at most. ``has_output``: whether ``take`` has got any generated output."""
+        """``on_fault`` is called once at most, with the event. ``has_output``: whether ``take`` has got any generated
+        output."""
         self.marks = _MARKS.get(path, _DEFAULT_MARKS)
         self._is_decode_worker, self._take = is_decode_worker, take
         self._on_fault, self._has_output = on_fault, has_output
@@ -101,7 +102,7 @@ class FaultGate:
                 continue
             if (fault := fault_in(_data_of(event), self._has_output(), self._is_decode_worker)) is not None:
                 self.has_fault = True
-                self._on_fault(fault)
+                self._on_fault(fault, event)
             elif self.flush():
                 return True
         return None
@@ -145,7 +146,7 @@ def fault_in(event: Any, has_output: bool, is_decode_worker: bool) -> Fault | No
         if error := (event.get("response") or event).get("error"):
             message = message_of(error, 500)
             if error.get("code") == "server_error" and message.startswith(_ABORT_MESSAGES):
-                return faults.ABORT
+                return ABORT
             return faults.of_status(_status_of(error, message), message, has_output, is_decode_worker)
         reasons = {choice.get("finish_reason") for choice in event.get("choices") or ()}
         if "server_interrupted" in reasons and not has_output:  # Kimi K3's word for every abort and error
@@ -154,7 +155,7 @@ def fault_in(event: Any, has_output: bool, is_decode_worker: bool) -> Fault | No
         is_end_of_turn = (event.get("delta") or event).get("stop_reason") == "end_turn"
     except (AttributeError, TypeError):
         return None
-    return faults.ABORT if is_end_of_turn or reasons & {"abort", "server_interrupted"} else None
+    return ABORT if is_end_of_turn or reasons & {"abort", "server_interrupted"} else None
 
 
 def _status_of(error: dict[str, Any], message: str) -> int:

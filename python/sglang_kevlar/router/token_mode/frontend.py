@@ -52,7 +52,8 @@ def client_request_of(wire_rid: str, dispatcher: Dispatcher[SglangRequest], stat
     request = dispatcher.in_flight[entry.rid]
     is_named = request.call is not None and entry.rid in request.call.names
     headers = () if request.outcome is None else request.outcome.headers
-    return ClientRequest(state.obj, entry.rid if is_named else None, headers)
+    path = "" if request.outcome is None else request.outcome.path
+    return ClientRequest(state.obj, entry.rid if is_named else None, headers, path)
 
 
 async def take_over(
@@ -60,8 +61,8 @@ async def take_over(
 ) -> None:
     """Handle a worker that joins after all others are gone.
 
-    ``differs``: why the worker cannot resume their responses; empty if it can. A waiting request fails if its response
-    has begun and cannot be resumed, or if the new worker would parse it differently.
+    ``differs``: why the worker cannot resume their responses; empty if it can. A waiting request fails if its client
+    has output that cannot be resumed, or if the new worker would parse it differently.
     """
     groups = failover.groups
     known = compatibility.unread
@@ -70,9 +71,12 @@ async def take_over(
     def is_lost(entry: Entry) -> bool:
         channel = None if entry.attempt is None else groups.channels.get(entry.attempt.group)
         waits = channel is None or channel.lifecycle.is_over
-        if failover.dispatcher.in_flight[entry.rid].is_relayed:
-            return False  # its next attempt compares the workers
-        return waits and (compatibility.unread != known or bool(differs and entry.delivered))
+        request = failover.dispatcher.in_flight[entry.rid]
+        if request.is_relayed or not waits:
+            return False  # the next attempt of a relayed request compares the workers
+        if compatibility.unread != known:
+            return True
+        return bool(differs and entry.delivered) and not failover.dispatcher.start_again(request)
 
     why = f"its workers are gone, and their replacement {server.url} cannot resume it"
     failure = Failure(503, f"{why}: {differs}" if differs else why, "weights", RETRY_AFTER_S)

@@ -35,6 +35,7 @@ class ClientRequest:
     #: The request id, if the client chose one.
     rid: str | None = None
     headers: Sequence[tuple[bytes, bytes]] = ()
+    path: str = ""
 
     def header_lines(self, has_own_key: bool) -> bytes:
         """The client's headers for a request to a worker. ``has_own_key``: the router sends a key of its own."""

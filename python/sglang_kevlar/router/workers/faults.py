@@ -7,7 +7,7 @@ import socket
 from collections.abc import Mapping
 from typing import Any
 
-from sglang_kevlar.core.faults import Fault, FaultKind
+from sglang_kevlar.core.faults import ABORT, Fault, FaultKind
 from sglang_kevlar.core.finish_reasons import is_out_of_memory
 from sglang_kevlar.router.workers import own_trouble
 from sglang_kevlar.router.workers.http import LateBreakError
@@ -29,8 +29,6 @@ _NO_ADAPTER = re.compile(
 )
 _PROMPT_TOKENS = re.compile(r"(?:Input length|The input) \((\d{1,9}) tokens|(\d{1,9}) tokens from the input messages")
 _MAX_NEW_TOKENS = re.compile(r"(\d{1,18}) tokens for the completion")
-
-ABORT = Fault(FaultKind.ABORT, 503, "the worker aborted it")
 
 
 class FaultError(Exception):

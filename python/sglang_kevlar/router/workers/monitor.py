@@ -319,8 +319,10 @@ class WorkerMonitor:
                 continue
             self._says_unready = status == 503
             self.lacks_replica = lost_for_s is not None
+            self._note_pause()
             if lost_for_s is None:
                 await self._explain_readiness(status)
+                self._note_pause()
                 continue
             self.unready = f"{self.http.url} has no replica"
             if lost_for_s < NO_REPLICA_GRACE_S:
@@ -328,6 +330,12 @@ class WorkerMonitor:
             elif self._another_serves() and not await self._keeps_requests(self.unready):
                 return Loss("report", self.unready, clock.monotonic() - lost_for_s)
             self._on_suspicion(self.unready)
+
+    def _note_pause(self) -> None:
+        """It takes seconds to confirm a pause, and much less to find another reason why a worker is unready."""
+        has_other_reason = self.lacks_replica or (bool(self.unready) and self.paused_since is None)
+        if self.channel is not None:
+            self.channel.may_be_paused = self._says_unready and not has_other_reason
 
     def _another_serves(self) -> bool:
         """The other may also be a worker group of the frontend's own."""
@@ -458,6 +466,6 @@ class WorkerMonitor:
         if status == 503 and self.paused_since is None and await health.is_paused(self.http):
             self.paused_since, self.unready = clock.monotonic(), f"{self.http.url} is paused"
         if status != 503 or await health.is_healthy(self.http):
-            self.paused_since, self.unready = None, ""
+            self.paused_since, self.unready, self._says_unready = None, "", False
         elif self.paused_since is None:
             self.unready = f"{self.http.url} is warming up, is shutting down, or fails its health check"

@@ -19,7 +19,7 @@ import msgspec
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
-from sglang_kevlar.core.faults import AttemptBudget, Fault, FaultKind, Situation, Step
+from sglang_kevlar.core.faults import RETURNABLE_ABORT, AttemptBudget, Fault, FaultKind, Situation, Step
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Place, QueuedChannel
 from sglang_kevlar.core.interfaces import Abort
@@ -44,6 +44,8 @@ READINESS_TIMEOUT_S = 1.0
 MAX_CONCURRENT_PREFILLS = 8
 #: Timeout of a control request.
 CONTROL_TIMEOUT_S = 60.0
+#: The route whose aborted responses have token ids. Trainers use it.
+NATIVE_PATH = "/generate"
 #: The faults that do not suggest a crash.
 _REFUSALS = (FaultKind.ABORT, FaultKind.QUEUE_FULL, FaultKind.NO_ADAPTER, FaultKind.TOO_LONG, FaultKind.NOT_RESUMED)
 #: The faults of a prefill worker that its client gets.
@@ -100,6 +102,8 @@ class WorkerChannel(QueuedChannel):
         self.prompt_tokens: dict[str, int] = {}
         #: The requests whose prompts have media.
         self.with_media: set[str] = set()
+        #: The route that each request's client has called.
+        self.paths: dict[str, str] = {}
         #: The requests that do not run the model, such as ``/server_info``.
         self.questions: set[str] = set()
         #: Requests that the worker has accepted and that have no output yet, with the callback that reports each as
@@ -238,6 +242,7 @@ class WorkerChannel(QueuedChannel):
         self._labels.pop(rid, None)
         self.prompt_tokens.pop(rid, None)
         self.with_media.discard(rid)
+        self.paths.pop(rid, None)
         self.questions.discard(rid)
         self._accepted.pop(rid, None)
         self.output_limits.pop(rid, None)
@@ -315,6 +320,8 @@ class WorkerChannel(QueuedChannel):
         """
         if fault.kind is FaultKind.ABORT and not await self._is_paused():
             return False  # someone wanted this abort
+        if fault.kind is FaultKind.ABORT and self.paths.get(rid) == NATIVE_PATH:
+            fault = RETURNABLE_ABORT
         if fault.kind not in _REFUSALS:
             # A crash is the fence's business, which also finds poison requests.
             await self.is_alive(was_misrouted=fault.is_misrouted)

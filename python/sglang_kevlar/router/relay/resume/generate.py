@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import uuid
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -81,6 +82,19 @@ class GenerateStream(TokenStream):
     def close(self) -> None:
         super().close()
         self._newest.close()
+
+    async def abort_events(self, event: bytes) -> bytes:
+        """The end of a stream that has had no output since a worker aborted one of its choices with ``event``.
+
+        Raises CannotResumeError, TranscriptLostError.
+        """
+        if self._choices is None and not self._is_indexed:
+            return event + sse.DONE  # it follows on what the client has
+        choices = self._choices or await self._recorded_choices()
+        abort = next(sse.decode(event))
+        assert abort is not None
+        unfinished = (each for each in choices if isinstance(each, GenerateChoice) and not each.is_finished)
+        return b"".join(sse.encode(choice.abort(abort)) for choice in unfinished) + sse.DONE
 
     def _lost_parameter(self) -> str:
         return generate_request.traits(self.request, self._facts).lost_parameter
@@ -231,6 +245,18 @@ class GenerateChoice(Choice):
         if self.redirects:
             response_marks.in_meta_info(meta, self._failover_counts())
         return event
+
+    def abort(self, other: Json) -> Json:
+        """The event that ends this choice where it is. ``other``: a worker's abort of any choice or segment."""
+        of_other = _PROMPT_META | {"weight_versions"}
+        meta = {name: value for name, value in other["meta_info"].items() if name not in of_other}
+        meta["reasoning_tokens"] = 0
+        if self._weight_versions:
+            meta["weight_version"] = self._weight_versions[-1]["version"]
+        if not self.has_started:
+            meta |= {"id": uuid.uuid4().hex, "prompt_tokens": len(self.prompt_ids or ()), "cached_tokens": 0}
+        event = {"text": "", "output_ids": [], "meta_info": meta}
+        return self.deliver(Output("", [], {}, meta["finish_reason"], event), len(self.tokens))
 
     def _failover_counts(self) -> Json:
         counts = {"redirects": self.redirects}

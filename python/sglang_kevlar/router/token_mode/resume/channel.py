@@ -189,6 +189,7 @@ class ExternalWorkerChannel(WorkerChannel):
         client: ClientRequest,
     ) -> None:
         rid = message.rid
+        self.paths[rid] = client.path
         try:
             if isinstance(message, TokenizedGenerateReqInput):
                 await self._generate(message, body, client)
@@ -249,6 +250,7 @@ class ExternalWorkerChannel(WorkerChannel):
                     if not await self._recovers(rid, faults.of_error(error, self.http.url)):
                         return
         except CannotResumeError as why:
+            await self.recover(rid, faults.not_resumed(str(why)))
             self._end(rid, 503, f"it cannot be resumed on another worker: {why}")
 
     async def _recovers(self, rid: str, fault: Fault) -> bool:

@@ -1,0 +1,52 @@
+"""Completes the last output of a request that ends while no scheduler runs it.
+
+SGLang builds that output as for a request that is aborted in a scheduler's queue, and relies on the scheduler for its
+weight versions. Here the request may be held in the frontend, and may have tokens. Clients read the same fields of
+every response, so it gets those that a scheduler would have sent.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sglang.srt.managers.io_struct import AbortReq
+from sglang.srt.managers.tokenizer_manager import ReqState
+
+from sglang_kevlar.server.in_flight import SglangRequest
+
+#: older releases report no spans
+_HAS_SPANS = hasattr(AbortReq, "weight_versions")
+
+
+def complete(meta_info: dict[str, Any], request: SglangRequest, state: ReqState) -> None:
+    if _HAS_SPANS:
+        _add_weight_versions(meta_info, request)
+    if request.entry.delivered:
+        _add_usage(meta_info, request, state)
+
+
+def _add_weight_versions(meta_info: dict[str, Any], request: SglangRequest) -> None:
+    """The spans cover exactly the tokens of the response. Those of an external worker are as of an earlier output."""
+    tokens = meta_info["completion_tokens"]
+    last_label = "" if request.ran_on is None else request.ran_on.identity.label
+    label = request.identity.label or last_label or meta_info["weight_version"]
+    first, *later = meta_info.get("weight_versions") or [{"version": label, "start": 0}]
+    *earlier, last = first, *(span for span in later if span["start"] < tokens)
+    meta_info["weight_versions"] = [*earlier, {**last, "end": tokens}]
+    meta_info["weight_version"] = last["version"]
+
+
+def _add_usage(meta_info: dict[str, Any], request: SglangRequest, state: ReqState) -> None:
+    """What a scheduler reports of a request that it aborts while it runs."""
+    stats = getattr(state, "request_stats", None)  # older releases keep none
+    usage = {
+        "prompt_tokens": request.entry.prompt_tokens,
+        "cached_tokens": request.entry.cached_tokens,
+        "cached_tokens_details": None if stats is None else stats.cached_tokens_details,
+        "reasoning_tokens": min(request.reasoning_tokens, meta_info["completion_tokens"]),
+        "num_retractions": 0 if stats is None else stats.retraction_count,
+        "dp_rank": None,
+    }
+    for name, value in usage.items():
+        meta_info.setdefault(name, value)
+    meta_info["finish_reason"] = {"status_code": None, "err_type": None, **meta_info["finish_reason"]}

@@ -1,0 +1,146 @@
+"""A trainer pauses the workers behind a router, and gets its partial samples. The workers are mocks.
+
+`test/e2e/test_aborted_samples.py` has real workers, and compares the responses with SGLang's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kevlar_testing.fakes.mock_fleet import Fleet, Sample, fleets
+from kevlar_testing.fakes.mock_worker import StandIn, answer
+from kevlar_testing.fakes.relay_world import eventually
+from sglang_kevlar.router.relay.resume.generate import GenerateStream
+from sglang_kevlar.router.relay.resume.stream import ResumeSettings
+from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.workers.server_info import facts_of
+
+pytestmark = [pytest.mark.gate, pytest.mark.io]
+
+PROMPT = [3, 7]
+#: more than a worker generates during a test
+ENDLESS = 50_000
+streamed_or_not = pytest.mark.parametrize(
+    "stream", [pytest.param(False, id="whole"), pytest.param(True, id="streamed", marks=pytest.mark.slow)]
+)
+
+
+@pytest.fixture(params=["relay", "token"])
+def fleet(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+    return fleets(request.param, tmp_path, monkeypatch)
+
+
+async def begin(ours: Fleet, stream: bool, tokens: int = ENDLESS, **fields: Any) -> asyncio.Future[Sample]:
+    """A sample that has some tokens from the first worker."""
+    sample = asyncio.ensure_future(asyncio.wait_for(ours.sample(PROMPT, tokens, stream, **fields), 20))
+    await eventually(lambda: any(job.tokens[20:] for job in ours.workers[0].jobs))
+    return sample
+
+
+def pause(worker: StandIn) -> list[int]:
+    """Returns the tokens of the sample that the pause aborts."""
+    worker.pause_by_abort()
+    return next((job.tokens for job in worker.jobs), [])
+
+
+@streamed_or_not
+async def test_sample_returns_with_its_tokens_when_all_workers_pause(fleet, stream: bool) -> None:
+    async with fleet() as ours:
+        sample = await begin(ours, stream)
+        tokens, _ = map(pause, ours.workers)
+        assert await sample == ("abort", tokens)
+
+
+@streamed_or_not
+async def test_sample_returns_when_the_worker_that_it_has_moved_to_pauses_before_it_runs(fleet, stream: bool) -> None:
+    async with fleet(3) as ours:
+        sample = await begin(ours, stream)
+        first, *others = ours.workers
+        for worker in others:
+            worker.hangs = True
+        tokens = pause(first)
+        for tries in (2, 3):
+            await eventually(lambda tries=tries: sum(ours.tries) == tries)
+            next(worker for worker in others if worker.asked and not worker.paused).paused = True
+        assert await sample == ("abort", tokens)
+        await eventually(lambda: not any(worker.jobs for worker in others))
+
+
+@pytest.mark.slow
+@streamed_or_not
+async def test_sample_keeps_its_tokens_when_the_workers_pause_one_after_the_other(fleet, stream: bool) -> None:
+    async with fleet() as ours:
+        sample = await begin(ours, stream)
+        first, second = ours.workers
+        await eventually(lambda: first.jobs[0].tokens[100:])
+        tokens = pause(first)
+        await eventually(lambda: any(job.tokens for job in second.jobs))
+        pause(second)
+        finish, found = await sample
+        assert finish == "abort" and len(found) >= len(tokens) and found == answer(PROMPT, len(found))
+
+
+async def test_stream_that_no_worker_can_resume_gets_the_abort_and_no_error(fleet) -> None:
+    async with fleet() as ours:
+        sample = await begin(ours, True, return_routed_experts=True)
+        tokens = pause(ours.workers[0])
+        assert await sample == ("abort", tokens)
+
+
+async def test_chat_waits_until_the_pause_of_all_workers_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with fleets("token", tmp_path, monkeypatch)() as ours:
+        ours._front.path = "/v1/chat/completions"
+        chat = await begin(ours, True, 300)
+        for worker in ours.workers:
+            pause(worker)
+        await eventually(lambda: ours.tries == [1, 1] and ours.failover.groups.channel(1).may_be_paused)
+        ours.failover.retries.pass_on_aborts()
+        ours.workers[1].paused = False
+        assert await chat == ("length", answer(PROMPT, 300))
+
+
+@pytest.mark.parametrize("fault", [StandIn.die, pytest.param(StandIn.break_answers, marks=pytest.mark.slow)])
+async def test_sample_with_routed_experts_starts_again_if_its_client_has_nothing(fleet, fault) -> None:
+    async with fleet() as ours:
+        sample = await begin(ours, False, 200, return_routed_experts=True)
+        if (done := fault(ours.workers[0])) is not None:
+            await done
+        assert await sample == ("length", answer(PROMPT, 200))
+        assert [body["input_ids"] for worker in ours.workers for body in worker.asked] == [PROMPT, PROMPT]
+
+
+def event(index: int, tokens: list[int], finish: str | None = None) -> bytes:
+    meta = {
+        "id": f"id{index}",
+        "finish_reason": finish and {"type": finish},
+        "prompt_tokens": 1,
+        "completion_tokens": len(tokens),
+        "weight_version": "v1",
+        "output_token_logprobs": [[-1.0, token, None] for token in tokens],
+    }
+    return b"data: %b\n\n" % json.dumps({"text": "", "output_ids": tokens, "meta_info": meta, "index": index}).encode()
+
+
+async def test_relayed_batch_ends_each_unfinished_choice_with_its_own_tokens() -> None:
+    request = {"input_ids": [[1], [2], [3], [4, 4]], "stream": True, "return_logprob": True}
+    settings = ResumeSettings(TranscriptBudget(1 << 20))
+    stream = GenerateStream("/generate", b"", request, facts_of({"model_path": "m"}), settings)
+    for each in (event(0, [5], "stop"), event(1, [6, 7]), event(2, [8])):
+        stream.forward(each)
+    *events, done, _ = (await stream.abort_events(event(1, [6, 7, 9], "abort"))).split(b"\n\n")
+    ends = [json.loads(each.removeprefix(b"data: ")) for each in events]
+    assert done == b"data: [DONE]"
+    assert [(end["index"], end["output_ids"]) for end in ends] == [(1, [6, 7]), (2, [8]), (3, [])]
+    assert [end["meta_info"]["prompt_tokens"] for end in ends] == [1, 1, 2]
+    assert len({end["meta_info"]["id"] for end in ends}) == 3
+    for end in ends:
+        meta, tokens = end["meta_info"], end["output_ids"]
+        assert meta["finish_reason"]["type"] == "abort"
+        assert [token for _, token, _ in meta["output_token_logprobs"]] == tokens
+        assert meta["weight_versions"] == [{"version": "v1", "start": 0, "end": len(tokens)}]
