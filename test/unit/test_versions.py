@@ -60,16 +60,16 @@ SwitchFeaturesReq switches
 ShadowPlanReq content target flushing last_flush
 CopyKvEarlyReq extra_key cache_salt tokens for_dp_rank
 TransferKvReq extra_key cache_salt tokens source room
-FetchWeightsReq ticket endpoints timeout
+FetchWeightsReq ticket endpoints timeout weights_id
 ServeWeightsReq ticket network
-StartedReqOutput recomputed_tokens
+StartedReqOutput recomputed_tokens weight_version first_token is_repeated
 QueueReportOutput dp_rank rank added removed
 RankReport running queued free_tokens new_token_ratio is_prefilling max_reserved_tokens
 CopiedKvOutput missing was_full
 RefusedReqOutput request message success
 ServeWeightsReqOutput ticket success message busy endpoints
 FetchWeightsReqOutput ticket success message busy bytes
-ResumeState output_ids cached_tokens input_logprobs_sent correct_drafts
+ResumeState output_ids cached_tokens input_logprobs_sent correct_drafts versions
 ShadowTarget name epoch endpoints
 """
 BETWEEN_PEERS = """

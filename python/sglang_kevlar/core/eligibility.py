@@ -206,6 +206,8 @@ def _is_unbound(request: InFlight) -> bool:
 
 def _continuing(request: InFlight, loads: Loads) -> Loads:
     """Those of ``loads`` on which the request's response may continue."""
+    if request.entry.spans_update:
+        return {group: load for group, load in loads.items() if not load.lifecycle.has_replaced_weights}
     if (needed := request.needed_weights) is None:
         return loads
     return {group: load for group, load in loads.items() if _may_continue(request, needed, load.lifecycle)}

@@ -183,8 +183,8 @@ class InFlight(ABC):
 
     @property
     def needed_weights(self) -> WeightsIdentity | None:
-        """The weights on which the response must continue; None if it has not begun."""
-        return self.identity if self.delivered_tokens else None
+        """The weights on which the response must continue; None if it has not begun, or `Entry.spans_update`."""
+        return self.identity if self.delivered_tokens and not self.entry.spans_update else None
 
     @property
     def may_start_again(self) -> bool:
@@ -205,6 +205,7 @@ class InFlight(ABC):
             redirects=entry.redirects,
             recomputed_tokens=entry.recomputed_tokens,
             marks=dict(entry.marks),
+            versions=entry.versions if len(entry.versions) > 1 else (),
         )
 
     def context_need(self, full_tokens: int) -> ContextNeed:

@@ -24,6 +24,7 @@ from sglang_kevlar.core.marks import Mark, Marks
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.takeover_state import TakeoverState
+from sglang_kevlar.core.version_spans import VersionStarts, with_version
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
@@ -72,7 +73,7 @@ class Entry:
     prompt_tokens: int
     #: the request's limit of new tokens; 0 if it has none
     max_new_tokens: int
-    #: name of the weights with which the request began, and which it keeps to its end
+    #: name of the weights with which the request began; it keeps them unless it ``spans_update``
     weights: WeightsName
     #: why the request cannot resume on another group once it has a token; None if it can
     non_resumable_reason: str | None = None
@@ -116,6 +117,11 @@ class Entry:
     was_held: bool = False
     #: the weights that have computed the tokens of its earlier attempts; see `InFlight.identity`
     identity: WeightsIdentity = WeightsIdentity()  # noqa: RUF009
+    versions: VersionStarts = ()
+    #: whether a trainer has updated the weights or their version under it, so that only ``weights`` says where it runs
+    spans_update: bool = False
+    #: whether it would attend to KV of earlier weights, which no resume can compute again
+    has_older_kv: bool = False
 
     @property
     def context_tokens(self) -> int:
@@ -143,6 +149,7 @@ class Entry:
             cached_tokens=self.cached_tokens,
             input_logprobs_sent=True,  # they come with the first token
             correct_drafts=self.correct_drafts,
+            versions=self.versions,
         )
 
 
@@ -293,6 +300,17 @@ class Journal:
         """These weights have computed the request's tokens so far."""
         entry.identity = identity
 
+    def note_version(self, entry: Entry, version: str, first_token: int) -> None:
+        """The request's group generates its tokens from this index on with ``version``."""
+        entry.versions = with_version(entry.versions, version, first_token)
+
+    def span_update(self, entry: Entry, weights: WeightsName, keeps_kv: bool) -> None:
+        """The request continues on the ``weights`` of an update. ``keeps_kv``: its group does not recompute its KV."""
+        has_begun = entry.started or bool(entry.delivered)
+        entry.has_older_kv |= has_begun and keeps_kv and weights != entry.weights
+        entry.spans_update |= has_begun
+        entry.weights = weights
+
     def start_again(self, entry: Entry) -> None:
         """Drop the tokens of a request that is on no group. Its client must have none of them."""
         assert entry.attempt is None and not entry.has_begun, f"request {entry.rid} cannot start again"
@@ -301,6 +319,7 @@ class Journal:
         entry.cached_tokens = 0
         entry.correct_drafts = []
         entry.identity = WeightsIdentity()
+        entry.spans_update = entry.has_older_kv = False
         entry.marks.clear()
 
     def remove_mark(self, entry: Entry, kind: Mark) -> None:
@@ -321,6 +340,7 @@ class Journal:
         # The strikes that would refund these migrations are lost with their frontend.
         entry.uncounted_migrations = entry.redirects
         entry.recomputed_tokens = state.recomputed_tokens
+        entry.versions = state.versions or entry.versions
         self.add_marks(entry, state.marks)
         self.append_tokens(entry, tokens, recorded=True)
 

@@ -6,6 +6,8 @@ from array import array
 
 import msgspec
 
+from sglang_kevlar.core.version_spans import VersionStarts
+
 #: the suffix of a wire id if another group had accepted the request before, or the frontend has held it
 MIGRATED_SUFFIX = "+;"
 #: ``err_type`` with which a group reports that a request crashes the scheduler (`worker.poison_bisect`)
@@ -26,3 +28,5 @@ class ResumeState(msgspec.Struct, frozen=True, kw_only=True):
     input_logprobs_sent: bool = False
     #: with speculative decoding, the histogram of accepted draft tokens per step
     correct_drafts: list[int] = []
+    #: the weight versions that have generated ``output_ids``
+    versions: VersionStarts = ()

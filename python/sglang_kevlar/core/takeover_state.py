@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from sglang_kevlar.core.marks import Marks
+from sglang_kevlar.core.version_spans import VersionStarts
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 
 
@@ -21,6 +22,8 @@ class TakeoverState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     redirects: int = 0
     recomputed_tokens: int = 0
     marks: Marks = {}
+    #: only if there are several
+    versions: VersionStarts = ()
 
     @property
     def is_shown(self) -> bool:

@@ -79,13 +79,20 @@ class OutputProcessor:
                 self._on_aborted(channel, request, message)
         elif isinstance(message, StartedReqOutput):
             if (request := self._dispatcher.find(message.rid or "", channel)) is not None:
-                request.recomputed_now, request.begun_at = message.recomputed_tokens, clock.monotonic()
-                is_handed_off = request.cause is Cause.HANDOFF
-                self._journal.mark_started(request.entry, 0 if is_handed_off else message.recomputed_tokens)
-                if request.is_lent:
-                    self._on_lent(message, {0: request})
+                self._on_started(request, message)
         elif not any(hook.on_message(channel, message) for hook in self._hooks):
             self._clients.control_reply(channel.group, channel.epoch, message)
+
+    def _on_started(self, request: SglangRequest, report: StartedReqOutput) -> None:
+        if report.weight_version is not None:
+            self._journal.note_version(request.entry, report.weight_version, report.first_token)
+        if not report.is_repeated:
+            request.recomputed_now = report.recomputed_tokens
+            request.begun_at = clock.monotonic()
+            is_handed_off = request.cause is Cause.HANDOFF
+            self._journal.mark_started(request.entry, 0 if is_handed_off else report.recomputed_tokens)
+        if request.is_lent:
+            self._on_lent(report, {0: request})
 
     def _on_queue_report(self, channel: Channel, report: QueueReportOutput) -> None:
         channel.lifecycle.report_queues({report.dp_rank: report.rank}, now := clock.monotonic())

@@ -54,6 +54,7 @@ from sglang_kevlar.weights.kept_changes import KeptChanges
 from sglang_kevlar.weights.peer_copy import WeightTransfers
 from sglang_kevlar.weights.replaced_weights import ReplacedWeights
 from sglang_kevlar.weights.rolling_state import ROLLING
+from sglang_kevlar.weights.spanned_updates import span_update
 from sglang_kevlar.weights.update_log import REVERSIBLE_UPDATES, UpdateLog, changes_weights
 from sglang_kevlar.weights.update_split import UpdateGroups
 
@@ -243,6 +244,8 @@ class ReplayingControlRequests(ControlRequests):
         if isinstance(request, UpdateWeightFromDiskReqInput):
             for channel in channels.values():
                 channel.lifecycle.awaits_weights_id = bool(channel.lifecycle.identity.fingerprint)
+        if isinstance(request, UpdateWeightVersionReqInput):
+            span_update(self._failover.dispatcher, self._changes.content, keeps_kv=False)
         sent = super()._send(request, channels, messages)
         if weights:
             self._serve_weights(channels.values())
@@ -661,5 +664,7 @@ class ReplayingControlRequests(ControlRequests):
 
     def _serve_weights(self, channels: Iterable[Channel]) -> None:
         """Record that new requests use the current weights, and that these groups have them."""
+        if self._changes.paused:
+            span_update(self._failover.dispatcher, self._changes.content, self._changes.is_paused_in_place)
         self._failover.journal.weights = self._changes.content
         self._groups.set_weights(channels, self._changes.content)

@@ -22,6 +22,7 @@ from sglang_kevlar.weights.admin import WeightsAdmin
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests
 from sglang_kevlar.weights.kept_changes import KeptChangesHooks
 from sglang_kevlar.weights.published import PublishedWeights
+from sglang_kevlar.weights.spanned_updates import SpannedUpdateHooks
 from sglang_kevlar.weights.update_lock import UpdateLock
 from sglang_kevlar.weights.update_log import UpdateLog
 
@@ -39,7 +40,7 @@ class WeightsPlugin(ServerPlugin):
         self._published: PublishedWeights | None = None
 
     def request_hooks(self) -> Sequence[MakeHooks]:
-        return [lambda _: KeptChangesHooks()]
+        return [lambda _: KeptChangesHooks(), lambda failover: SpannedUpdateHooks(failover.journal)]
 
     def make_control_requests(
         self, failover: SglangFailover, metrics: NoMetrics, flush_stored_kv: FlushStoredKv

@@ -706,6 +706,10 @@ class UpdateLog:
         return self._changes.pause is not None
 
     @property
+    def is_paused_in_place(self) -> bool:
+        return self._changes.pause is not None and self._changes.pause.mode == "in_place"
+
+    @property
     def update_open(self) -> bool:
         """Whether an update was begun (`begin_weight_update`) and not ended."""
         return self._changes.before is not None

@@ -59,11 +59,16 @@ class ResumedGenerateReqInput(TokenizedGenerateReqInput, kw_only=True):  # type:
 class StartedReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """Scheduler to frontend: the request ``rid`` is about to run here.
 
-    Until then the request is only queued, and is not a suspect if the group crashes.
+    Until then the request is only queued, and is not a suspect if the group crashes. The report is repeated when the
+    weight version changes under the request.
     """
 
     #: how many tokens of prompt and delivered output are recomputed; 0 for a new request
     recomputed_tokens: int
+    #: of the output tokens from index ``first_token`` on; None from an external worker
+    weight_version: str | None = None
+    first_token: int = 0
+    is_repeated: bool = False
 
 
 class QueueReportOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]

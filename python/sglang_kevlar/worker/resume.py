@@ -16,9 +16,11 @@ from typing import TYPE_CHECKING, Any
 
 from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.managers.schedule_batch import Req
+from sglang.srt.utils.weight_versions import WeightVersionEvent
 
 from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
+from sglang_kevlar.core.version_spans import spans_of
 from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.blame import feature_of
 from sglang_kevlar.worker.messages import ADMISSION_PROBE_RID, ResumedGenerateReqInput, is_probe
@@ -120,6 +122,9 @@ def apply_resume(req: Req, resume: ResumeState, scheduler: Scheduler) -> None:
     req.spec_correct_drafts_histogram = list(resume.correct_drafts)
     req.spec_verify_ct = sum(resume.correct_drafts)
     req.spec_num_correct_drafts = sum(right * steps for right, steps in enumerate(resume.correct_drafts))
+    # SGLang merges the last span with that of this group's tokens, if the version is still the same.
+    spans = spans_of(resume.versions, len(output_ids))
+    req.weight_version_events = [WeightVersionEvent(span.version, span.end) for span in spans]
 
     # The frontend gets only new token ids. This group's detokenizer does not know the request yet, so it gets all ids
     # and sends the text from the beginning.
@@ -134,6 +139,7 @@ def undo_resume(req: Req) -> None:
     req.output_ids = array("q")
     for name in ("kevlar_delivered", "kevlar_resumed_context"):
         req.__dict__.pop(name, None)
+    req.weight_version_events = []
     req.finished_reason = None
     req.finished_len = None
     req.is_retracted = False

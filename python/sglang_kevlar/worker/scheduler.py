@@ -30,7 +30,7 @@ from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.managers.scheduler_pp_mixin import _pp_can_skip_output_comm
 from sglang.srt.managers.utils import GenerationBatchResult
-from sglang.srt.runtime_context import get_exec, get_parallel, get_schedule
+from sglang.srt.runtime_context import get_exec, get_parallel, get_schedule, get_serving
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.core import clock
@@ -910,10 +910,26 @@ class KevlarScheduler(_Base):
                 req.kevlar_started = True
                 context = req.__dict__.pop("kevlar_resumed_context", None)
                 recomputed = 0 if context is None else context - kv_api.cached_prefix(req)
-                report = StartedReqOutput(rid=req.rid, recomputed_tokens=recomputed)
-                self.ipc_channels.send_to_tokenizer.send_output(report, req)
+                self._send_started(req, recomputed, is_repeated=False)
                 for connector in self._connectors:
                     connector.on_request_started(req)
+
+    def record_weight_version_change(self, new_version: str | None) -> None:
+        super().record_weight_version_change(new_version)
+        for req in {*self.collect_inflight_reqs(), *self.waiting_queue, self.chunked_req}:
+            if req is not None and "kevlar_started" in req.__dict__:
+                self._send_started(req, recomputed_tokens=0, is_repeated=True)
+
+    def _send_started(self, req: Req, recomputed_tokens: int, is_repeated: bool) -> None:
+        report = StartedReqOutput(
+            rid=req.rid,
+            recomputed_tokens=recomputed_tokens,
+            weight_version=get_serving().weight_version,
+            # A resumed request may have yet to decode its last delivered tokens again.
+            first_token=max(len(req.output_ids), req.send_token_offset),
+            is_repeated=is_repeated,
+        )
+        self.ipc_channels.send_to_tokenizer.send_output(report, req)
 
     def process_batch_result(self, batch: ScheduleBatch, result: Any) -> None:
         # SGLang waits for the forward pass only later. If another rank has crashed, the pass may have computed garbage,

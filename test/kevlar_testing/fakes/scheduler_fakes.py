@@ -16,6 +16,7 @@ class TextRequest(SimpleNamespace):
     owner_list = mm_cache_proof = multimodal_inputs = finished_reason = None
     media_prefix_identity = SimpleNamespace(boundaries=())
     bidir_prefix_len = -1
+    send_token_offset = 0
 
 
 def queue_of(*reqs: Any) -> Any:

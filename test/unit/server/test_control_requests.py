@@ -100,9 +100,10 @@ class World:
         self.dispatcher = SimpleNamespace(
             journal=self.journal,
             in_flight={},
+            calls=(),
             args=SimpleNamespace(max_redirects=MAX_REDIRECTS),
             judge=SimpleNamespace(incident=lambda *member: self.incidents[member]),
-            waiting=SimpleNamespace(queue=SimpleNamespace(timeout_s=HOLD_TIMEOUT_S)),
+            waiting=SimpleNamespace(queue=SimpleNamespace(timeout_s=HOLD_TIMEOUT_S), requeue=lambda rids: None),
         )
         self.sent: list[tuple[int, Any]] = []
         self.killed: list[tuple[int, int]] = []

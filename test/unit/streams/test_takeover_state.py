@@ -63,6 +63,9 @@ NOT_CARRIED = {
         Entry: has_begun
         SglangRequest: is_relayed is_lent
     """,
+    "it is about an update that the lost frontend has made; the recorded identity says where the request resumes": """
+        Entry: spans_update has_older_kv
+    """,
 }
 
 #: no field has its default
@@ -72,6 +75,7 @@ STATE = TakeoverState(
     correct_drafts=[0, 2],
     redirects=2,
     recomputed_tokens=40,
+    versions=((0, "v1"), (1, "v2")),
     marks={"approximate": "KV was recomputed", "corruption": "an audit has failed", "a later kind": "why"},
 )
 

@@ -30,6 +30,7 @@ class TwoFrontends:
             content="old",
             has_all=lambda group, epoch: True,
             is_doubtful=lambda channel: False,
+            paused=False,
             reload_from_disk=self.reload_from_disk,
             restore_weights_id=lambda lifecycle: None,
         )

@@ -190,6 +190,7 @@ def test_a_non_resumable_request_is_aborted_without_being_queued(
 def beats(scheduler: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Beats]:
     for name in ("run_batch", "process_input_requests", "on_idle", "_record_scheduler_state_for_paused_engine"):
         monkeypatch.setattr(Scheduler, name, lambda self, *args, **kwargs: None)
+    monkeypatch.setattr(scheduler_module, "get_serving", lambda: SimpleNamespace(weight_version="1"))
     made = Beats()
     monkeypatch.setattr(KevlarScheduler, "heartbeat", made)
     yield made
@@ -214,6 +215,21 @@ def test_a_request_is_reported_as_started_once_at_its_first_batch(scheduler: Any
     scheduler.run_batch(prefill)
     scheduler.run_batch(prefill)  # the next chunk
     assert [(report.rid, report.recomputed_tokens) for report in scheduler.sent] == [("a", 0), ("b", 18)]
+
+
+def test_started_requests_are_reported_again_when_the_weight_version_changes(
+    scheduler: Any, beats: Beats, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    running, chunked = FakeReq("running"), FakeReq("chunked")
+    running.output_ids = [5, 6]
+    for req in (running, chunked):
+        req.kevlar_started = True
+    monkeypatch.setattr(KevlarScheduler, "chunked_req", chunked, raising=False)
+    scheduler.collect_inflight_reqs = lambda: {running, FakeReq("not started")}
+    monkeypatch.setattr(Scheduler, "record_weight_version_change", lambda self, new_version: None)
+    scheduler.record_weight_version_change("1")
+    reports = sorted((each.rid, each.weight_version, each.first_token, each.is_repeated) for each in scheduler.sent)
+    assert reports == [("chunked", "1", 0, True), ("running", "1", 2, True)]
 
 
 def test_heartbeat_reports_the_tokens_of_the_batches_in_flight(scheduler: Any, beats: Beats) -> None:

@@ -15,6 +15,7 @@ from sglang_kevlar.core.weights_name import AT_START, CHANGING, WeightsName, may
 from sglang_kevlar.streams.shared_port.calls import is_listening
 from sglang_kevlar.weights.rolling_plan import InUse, Progress
 from sglang_kevlar.weights.rolling_state import RollingState
+from sglang_kevlar.weights.spanned_updates import span_update
 
 if TYPE_CHECKING:
     from sglang_kevlar.server.failover import SglangFailover
@@ -47,6 +48,8 @@ class Follower(RollingState):
         if progress is None:
             await self._weights.take_over_changes()
             begins_with, other = self._changes.content, None
+            if self._changes.paused:
+                span_update(self._requests, begins_with, self._changes.is_paused_in_place)
         else:
             self.old, self._versions = progress.old, progress.versions
             begins_with, other = (progress.new, progress.old) if progress.switched else (progress.old, None)
