@@ -44,6 +44,8 @@ START_S = "start_s"
 KV_REUSE_TOKENS = "kv_reuse_tokens"
 #: by name: what must be equal if two groups are to use each other's KV (`config.kv_identity`)
 KV_IDENTITY = "kv_identity"
+#: the part of `KV_IDENTITY` that has `Configuration.tensor_format`
+RESOLVED_FLAGS = "the resolved flags"
 #: `GroupLoad.promotion_token_s`
 PROMOTION_TOKEN_S = "promotion_token_s"
 #: whether the first rank has found its predecessor's KV in the store

@@ -23,6 +23,7 @@ from sglang_kevlar.core.group_messages import (
     KV_ADDRESS,
     KV_IDENTITY,
     REDUCED_LAYOUT,
+    RESOLVED_FLAGS,
     WEIGHTS_AT,
     WEIGHTS_FROM,
     WEIGHTS_NAME,
@@ -71,7 +72,7 @@ class _ReadyPipe:
             init_info = {**init_info, REDUCED_LAYOUT: [*plan.layout, plan.layout.ranks / plan.devices.layout.ranks]}
         if plan.has_weight_daemons:
             init_info = {**init_info, WEIGHT_DAEMONS: True}
-        identity = kv_identity() | {"the resolved flags": plan.configuration and plan.configuration.tensor_format}
+        identity = kv_identity() | {RESOLVED_FLAGS: plan.configuration and plan.configuration.tensor_format}
         self._incarnation.send({**_DEFAULT_INIT_INFO, **init_info, IS_PREFILL: is_prefill, KV_IDENTITY: identity})
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from sglang_kevlar.config.addresses import is_loopback
 from sglang_kevlar.core.group_load import PdRole
-from sglang_kevlar.core.group_messages import KV_ADDRESS, KV_REUSE_TOKENS, KV_SOURCE
+from sglang_kevlar.core.group_messages import KV_ADDRESS, KV_IDENTITY, KV_REUSE_TOKENS, KV_SOURCE, RESOLVED_FLAGS
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
@@ -63,7 +63,7 @@ class PdRoles(RequestHooks):
             self._has_warned = True
             logger.warning(
                 "--prefill-groups has no effect: all groups do both prefill and decode, because they cannot copy KV "
-                "from each other here; the log of the ranks says why"
+                "from each other here; earlier lines or the log of the ranks say why"
             )
 
     def kv_path(self, source: int, target: int) -> KvPath | None:
@@ -85,9 +85,12 @@ def _kv_end(channel: Channel, info: Mapping[str, Any]) -> KvEnd:
     A remote group without replication has no endpoints, and so never becomes a partner.
     """
     transfers, address = KV_SOURCE in info, str(info.get(KV_ADDRESS) or "")
+    # SGLang's transfer works between GPU types, for which it resolves the flags differently.
+    environment = {name: value for name, value in info.get(KV_IDENTITY, {}).items() if name != RESOLVED_FLAGS}
     return KvEnd(
         launch=channel.place.name if channel.remote else "",
         version=channel.place.version,
+        environment=environment,
         replicates=channel.remote or "kv-replication" in info.get(KV_REUSE_TOKENS, ()),
         source=str(info.get(KV_SOURCE) or ""),
         takes=transfers and not info[KV_SOURCE],
