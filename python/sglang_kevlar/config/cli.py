@@ -196,6 +196,18 @@ def separate(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list[str]
     return ours, theirs
 
 
+def keys_as_variables(argv: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+    """``argv`` without its API keys, and the variables that give them to a child process instead."""
+    flags, variables = [*argv], {}
+    if "--config" in (word.partition("=")[0] for word in argv):
+        return flags, variables  # a key in the file yields to a flag, but not to a variable
+    for field, variable in api_keys.KEY_ENVIRONMENTS.items():
+        words, flags = separate(flags, {option(field): 1})
+        if words:
+            variables[variable] = words[-1].removeprefix(f"{option(field)}=")
+    return flags, variables
+
+
 #: Fields of ``KevlarArgs`` for which `runtime.launcher.prepare` chooses a value if the operator gave none.
 DECIDED_AT_START = ("worker_groups", "hold_timeout")
 

@@ -6,6 +6,7 @@ import io
 from pathlib import Path
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from sglang_cpu import torchvision_shim
@@ -15,8 +16,10 @@ torchvision_shim.install()
 from sglang.srt import plugins  # noqa: E402
 from sglang.srt.server_args import ServerArgs, prepare_server_args  # noqa: E402
 
+from sglang_kevlar.config import cli  # noqa: E402
 from sglang_kevlar.launch_server import launch_server  # noqa: E402
 from sglang_kevlar.runtime.launcher import embedded  # noqa: E402
+from sglang_kevlar.runtime.processes.status import start_launcher  # noqa: E402
 from sglang_kevlar.serve_command import launch_flags  # noqa: E402
 from sglang_kevlar.upstream.server_args_flags import NoSuchFlagsError, flags_of  # noqa: E402
 
@@ -68,6 +71,28 @@ def test_settings_are_checked_before_anything_starts(monkeypatch: pytest.MonkeyP
     ((flags, health_url, callback),) = served
     assert flags == ["--worker-groups=2", "--allow-chaos", "--worker-api-key=-x", "--model-path=m", "--port=31234"]
     assert health_url == "http://127.0.0.1:31234/health" and callback is None
+
+
+def test_the_launcher_gets_the_keys_as_variables_and_not_on_its_command_line() -> None:
+    keys = ["--api-key=secret=1", "--admin-api-key", "secret2", "--worker-api-key=-secret3"]
+    launcher, status = start_launcher([*keys, "--worker-groups=-1"])
+    try:
+        process = psutil.Process(launcher.pid)
+        while not (environment := process.environ()):  # the kernel has not finished the exec
+            assert launcher.poll() is None
+        command_line = process.cmdline()
+    finally:
+        launcher.kill()
+        launcher.wait()
+        status.close()
+    assert command_line[-1] == "--worker-groups=-1" and "secret" not in " ".join(command_line)
+    names = ("SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY", "SGLANG_KEVLAR_WORKER_API_KEY")
+    assert [environment[name] for name in names] == ["secret=1", "secret2", "-secret3"]
+
+
+def test_a_key_stays_a_flag_where_it_has_to_override_a_config_file() -> None:
+    flags = ["--config", "server.yaml", "--api-key=secret"]
+    assert cli.keys_as_variables(flags) == (flags, {})
 
 
 def test_server_that_cannot_start_reports_the_reason(capfd: pytest.CaptureFixture) -> None:

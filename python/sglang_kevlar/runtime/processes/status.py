@@ -13,6 +13,8 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
+from sglang_kevlar.config import cli
+
 
 class StatusWriter:
     def __init__(self, fd: int) -> None:
@@ -63,11 +65,14 @@ class StatusReader:
 
 def start_launcher(flags: Sequence[str]) -> tuple[subprocess.Popen[bytes], StatusReader]:
     """Start a launcher that exits when this process does. Returns it with the reader of its status messages."""
+    flags, keys = cli.keys_as_variables(flags)  # other users of the host can read a command line
     status = StatusReader()
     command = [sys.executable, "-m", "sglang_kevlar.entrypoints.launcher"]
     command += ["--owner-pid", str(os.getpid()), "--status-fd", str(status.writer), *flags]
     # It gets its own session, so that Ctrl-C reaches it at most once: through the handlers of
     # `runtime.launcher.embedded`.
-    launcher = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[status.writer], start_new_session=True)
+    launcher = subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, env=os.environ | keys, pass_fds=[status.writer], start_new_session=True
+    )
     os.close(status.writer)
     return launcher, status
