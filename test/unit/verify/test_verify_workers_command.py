@@ -18,6 +18,7 @@ from sglang_kevlar.verify.workers.cases import APIS
 from sglang_kevlar.verify.workers.options import parse
 from sglang_kevlar.verify.workers.proxy import Traffic, WorkerProxy
 from sglang_kevlar.verify.workers.report import CannotRunError
+from sglang_kevlar.verify.workers.router_process import running_router
 from sglang_kevlar.verify.workers.run import run
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
@@ -55,6 +56,14 @@ async def test_a_stream_resumes_on_the_other_worker_and_no_worker_gets_an_admin_
     assert {path for path, _ in requests} - READ_ONLY == {*APIS}
     limits = [body["sampling_params"]["max_new_tokens"] for path, body in requests if path == "/generate"]
     assert sorted(limits) == [1, 1, 64 - 24, 64], "a probe of each worker's weights, the resume, and the stream"
+
+
+async def test_the_temporary_router_lends_the_workers_key_to_nobody():
+    async with InstantWorker("secret").serving() as url:
+        async with running_router(parse([*FLAGS, url, "--worker-api-key", "secret"]), [url]) as client:
+            own = await client.get("/model_info")
+            async with aiohttp.request("GET", own.url) as without_key:
+                assert (own.status, without_key.status) == (200, 401)
 
 
 async def test_a_broken_resume_fails_the_command_and_is_named():

@@ -28,6 +28,7 @@ class Options:
     router_flags: Sequence[str]
     #: as the router reads them, with the workers' real URLs
     router_args: KevlarArgs
+    #: the key of the temporary router
     api_key: str | None
 
 
@@ -45,7 +46,9 @@ def parse(argv: Sequence[str]) -> Options:
     for flag in given_flags.given(flags).intersection(_REFUSED_FLAGS):
         parser.error(f"{flag} does not apply to the temporary router of this command; leave it out")
     args, _ = cli.split_args(flags, given_flags.in_file(flags))
-    return Options(own.prompt, own.timeout, router_flags, args, given_flags.key(flags, "api_key"))
+    # A router without a key would let other users of the host reach the workers with theirs.
+    api_key = given_flags.key(flags, "api_key") or args.worker_api_key
+    return Options(own.prompt, own.timeout, router_flags, args, api_key)
 
 
 def _parser() -> argparse.ArgumentParser:
