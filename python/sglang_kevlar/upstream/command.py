@@ -6,7 +6,7 @@ start, for users who cannot change a container's command:
 * ``1``: SGLang-Kevlar. ``python3 -m sglang_router.launch_router ...`` then starts our router, whether or not
   sglang-router is installed.
 * ``auto``: SGLang-Kevlar wherever that is no worse, as `sglang_kevlar.drop_in` decides.
-* ``0``: SGLang's server. So does no value, with a warning.
+* ``0``: SGLang's server. So does no value, with a warning. It gets the keys of our variables, as with ``--stock``.
 
 A ``.pth`` file in the image calls `replace` at every interpreter startup, before SGLang's slow import.
 """
@@ -23,6 +23,8 @@ from typing import Any
 REPLACE = "SGLANG_KEVLAR_REPLACE"
 #: Duplicates `config.plan.EXIT_CONFIG` to avoid an import: every Python process in the image loads this module.
 _EXIT_CONFIG = 78
+#: Duplicates the variables of `config.api_keys.SERVER_KEYS`, for the same reason.
+_KEY_VARIABLES = ("SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY")
 SERVER = "sglang.launch_server"
 #: Our module for each module that ``python -m`` may be given.
 _REPLACEMENTS = {
@@ -89,20 +91,28 @@ def _serves_with_sglang(given: Sequence[str]) -> bool:
     return not _asks_for_us(given) and set(given).isdisjoint(_ONLY_PRINT)
 
 
+def _keep_keys() -> None:
+    """Exec SGLang's server with the keys of our variables, if there are any. By itself it would be open to all."""
+    if any(os.environ.get(name, "").strip() for name in _KEY_VARIABLES):
+        os.execv(sys.executable, [sys.executable, "-m", "sglang_kevlar.runtime.stock", *sys.argv[1:]])
+
+
 def _start(wanted: str, module: str, given: Sequence[str]) -> None:
     """Exec what ``wanted``, the value of the variable, asks for in place of ``module``. Returns if that is nothing."""
     if wanted == "1":
         if sys.argv[0] == "-m":
             os.execv(sys.executable, [sys.executable, "-m", _REPLACEMENTS[module], *given])
         _serve(sys.argv[2:])
-    elif wanted not in ("", "auto"):
+    elif wanted not in ("", "0", "auto"):
         raise ValueError(f"{REPLACE} must be 1 (always start SGLang-Kevlar), auto, 0 or unset, got {wanted!r}")
     elif not _serves_with_sglang(given):
         return
     elif module == SERVER and wanted == "auto":
         os.execv(sys.executable, [sys.executable, "-m", "sglang_kevlar.drop_in", *sys.orig_argv[1:]])
     elif module == SERVER:
-        warn_of_no_failover("server", f"{REPLACE} is not set", "set it to auto (0 hides this line)")
+        if not wanted:
+            warn_of_no_failover("server", f"{REPLACE} is not set", "set it to auto (0 hides this line)")
+        _keep_keys()
     elif wanted == "auto":
         warn_of_no_failover("router", f"{REPLACE}=auto replaces only servers", "set it to 1 in this container")
 
@@ -112,10 +122,10 @@ def replace() -> None:
     """Exec SGLang-Kevlar if this process was started as SGLang's server or router, and the variable asks for that."""
     wanted = os.environ.get(REPLACE, "")
     argv = getattr(sys, "argv", [])
-    if wanted == "0" or not argv:
+    if not argv:
         return
     module = _module(argv, sys.orig_argv) if argv[0] == "-m" else SERVER
-    if module in _EMBEDDERS and _serves_with_sglang(argv):
+    if wanted != "0" and module in _EMBEDDERS and _serves_with_sglang(argv):
         remedy = "start it with SGLang's own command, or run it behind `sglang-kevlar router`"
         warn_of_no_failover("server", f"{module} starts it from Python", remedy)
     if (given := flags(argv, sys.orig_argv)) is None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from sglang_kevlar.config.api_keys import KEY_ENVIRONMENTS, SERVER_KEYS
 from sglang_kevlar.upstream.command import REPLACE, flags
 
 REPOSITORY = Path(__file__).parents[3]
@@ -23,6 +24,8 @@ FAKES = {
     "sglang_kevlar/launch_server.py": "import sys; print('ours', sys.argv[1:])",
     "sglang_kevlar/launch_router.py": "import sys; print('our router', sys.argv[1:])",
     "sglang_kevlar/drop_in.py": "import sys; print('drop-in', sys.argv[1:])",
+    "sglang_kevlar/runtime/__init__.py": "",
+    "sglang_kevlar/runtime/stock.py": "import sys; print('upstream with keys', sys.argv[1:])",
     "sglang_kevlar/upstream/__init__.py": "",
 }
 
@@ -83,6 +86,14 @@ def test_sglangs_command_starts_sglangs_server_by_default(run, replace: str | No
     done = run("-m", "sglang.launch_server", "--tp", "2", replace=replace)
     assert done.stdout == "upstream ['--tp', '2']\n"
     assert len(done.stderr.splitlines()) == done.stderr.count("without failover") == (0 if replace == "0" else 1)
+
+
+@pytest.mark.parametrize(("replace", "field"), list(zip([None, "0"], SERVER_KEYS, strict=True)))
+def test_sglangs_server_gets_the_keys_of_our_variables(run, monkeypatch, replace: str | None, field: str) -> None:
+    monkeypatch.setenv(KEY_ENVIRONMENTS[field], "secret")
+    assert (
+        run("-m", "sglang.launch_server", "--tp", "2", replace=replace).stdout == "upstream with keys ['--tp', '2']\n"
+    )
 
 
 def test_auto_hands_the_whole_command_of_a_server_to_the_drop_in(run) -> None:
