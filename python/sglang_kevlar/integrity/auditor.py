@@ -109,6 +109,7 @@ class Auditor:
                 now = clock.monotonic()
                 schedules = self._current_schedules(now)
                 self._mark_disputes()
+                self._note_flushes()
                 for schedule in schedules:
                     if is_idle := self._is_idle(schedule.channel.group):
                         schedule.idle_at = now
@@ -142,10 +143,16 @@ class Auditor:
                 if schedule is None or schedule.channel is not channel or schedule.weights != lifecycle.exact_weights:
                     delay_s = 0.0 if "audit" in lifecycle.known.drains else TAKEOVER_DELAY_S
                     schedule = _Schedule(channel, lifecycle.exact_weights, now + delay_s)
+                    self._repairs.on_kv_replaced(group)
                     if (known := self._known.get(schedule.model)) and known.is_in_doubt_without(group):
                         del self._known[schedule.model]  # the restart may have repaired the only witness
                 self._schedules[group] = schedule
         return list(self._schedules.values())
+
+    def _note_flushes(self) -> None:
+        for group, finding in list(self._repairs.undiscarded.items()):
+            if self._traffic.of(group).flushed_at > finding.found_at:
+                self._repairs.on_kv_replaced(group)
 
     def _mark_disputes(self) -> None:
         disputed: set[int] = set()

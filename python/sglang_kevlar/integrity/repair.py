@@ -56,6 +56,8 @@ class Repairs:
         self.wrong_answers = WrongAnswers(failover, self._args, report, actions, name_requests, self)
         #: how many findings of corrupt KV wait for their discard
         self.discards = 0
+        #: by group: the finding of corrupt KV that was not discarded. Its responses stay marked.
+        self.undiscarded: dict[int, Finding] = {}
 
     def inherit(self, findings: Iterable[Finding]) -> None:
         """Take over the open findings of an earlier frontend. Its repairs have ended with it."""
@@ -94,10 +96,27 @@ class Repairs:
         if finding.state == "repairing":
             self._failover.discards.request(finding.found_at, f"An audit has found that {finding.description}")
             problem = await self._failover.discards.result()
-        await self._name(finding, finding.found_at, first_block, self.wrong_answers.warning_for(finding.group))
+        is_discarded = finding.state == "repairing" and problem is None
+        if is_discarded:
+            self.undiscarded.pop(finding.group, None)
+        elif not finding.verdict.is_uncertain:
+            self.undiscarded[finding.group] = finding
+        await self._name(finding, finding.found_at, first_block, self._warning_for(finding.group))
         if finding.state == "repairing":
             self._report.settle(finding, "repair failed" if problem else "repaired")
         self.discards -= 1
+
+    def on_kv_replaced(self, group: int) -> None:
+        """The group has flushed its cache, restarted or got other weights. Audits find any corrupt KV that is left."""
+        if self.undiscarded.pop(group, None) is not None:
+            self._failover.spawn(self._renew_mark(group))
+
+    async def _renew_mark(self, group: int) -> None:
+        await self._name_requests(group, clock.monotonic(), None, self._warning_for(group))
+
+    def _warning_for(self, group: int) -> str:
+        finding = self.undiscarded.get(group)
+        return self.wrong_answers.warning_for(group) or ("" if finding is None else warning_of(finding))
 
     async def _name(self, finding: Finding, since: float, first_block: int | None, warning: str) -> None:
         finding.rids |= dict.fromkeys(await self._name_requests(finding.group, since, first_block, warning))

@@ -11,11 +11,13 @@ import pytest
 from kevlar_testing.sim.controllers_world import ControllersWorld, play_controllers
 
 # isort: split
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.feature_switches import DISTRUSTED
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.integrity.kv_audit import Verdict
 from sglang_kevlar.integrity.repair import Repairs
 from sglang_kevlar.integrity.standing import DAY_S, FAILURES_TO_LEAVE, PASSES_TO_RETURN, Standing, may_restart
+from sglang_kevlar.integrity.traffic import Traffic
 from sglang_kevlar.integrity.wrong_answers import PEER_GRACE_S, WrongAnswer
 
 CORRUPT = Verdict(0.5, 0.15, True)
@@ -53,9 +55,14 @@ def test_corrupt_kv_is_discarded_unless_only_reports_are_wanted(mode, problem, d
             return problem
 
         w.actor.discards._discard = discard
+        await w.controllers.auditor.audit_now()
         repairs_of(w).on_corrupt_kv(0, CORRUPT, 0.0, None)
-        await asyncio.sleep(1)
-        assert (states(w), len(w.discards), marked(w), repairs_of(w).discards) == ([state], discards, [], 0)
+        await asyncio.sleep(REPAIR_S)
+        assert (states(w), len(w.discards), repairs_of(w).discards) == ([state], discards, 0)
+        assert marked(w) == ([] if state == "repaired" else [0]), "marked for as long as the corrupt KV is in use"
+        w.actor.hook(Traffic).of(0).flushed_at = clock.monotonic()
+        await asyncio.sleep(REPAIR_S)
+        assert marked(w) == []
 
     play_controllers(script, 1, on_corruption=mode)
 
