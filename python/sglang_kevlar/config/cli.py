@@ -198,7 +198,8 @@ def separate(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list[str]
 
 def keys_as_variables(argv: Sequence[str]) -> tuple[list[str], dict[str, str]]:
     """``argv`` without its API keys, and the variables that give them to a child process instead."""
-    flags, variables = [*argv], {}
+    flags = [*argv]
+    variables: dict[str, str] = {}
     if "--config" in (word.partition("=")[0] for word in argv):
         return flags, variables  # a key in the file yields to a flag, but not to a variable
     for field, variable in api_keys.KEY_ENVIRONMENTS.items():
