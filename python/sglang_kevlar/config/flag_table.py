@@ -162,8 +162,8 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     hold_timeout: Annotated[
         float,
         Flag(
-            "How long a request waits while no worker group is available. It then gets 503 with Retry-After, or an "
-            "error event if its stream has started.",
+            "How long a request or a control call waits while no worker group is available. It then gets 503 with "
+            "Retry-After, or an error event if its stream has started.",
             flag_values.non_negative_seconds,
             default_text="2.5 times a worker group's measured start, up to --start-timeout (1800), and at least 60, "
             "or 600 with a single group and no --listen",

@@ -12,9 +12,11 @@ from typing import Any, TypeAlias
 from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, GenerateReqInput
 from sglang.srt.managers.tokenizer_manager import ReqState
 from sglang.srt.runtime_context import get_observability
+from sglang.srt.utils.weight_versions import WeightVersionSpan
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.version_spans import spans_of
 from sglang_kevlar.core.weight_labels import true_labels
 from sglang_kevlar.observability.events import Redirect
 from sglang_kevlar.server import aborted_output, response_marks
@@ -177,6 +179,9 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         state, request = self.rid_to_state.get(abort.rid), self.failover.dispatcher.in_flight.get(abort.rid)
         if request is not None and not request.is_relayed and request.fast_path is not None:
             request.fast_path.close()
+        # The frontend's own abort has no versions, and neither has that of a group that has yet to resume the request.
+        if request is not None and (spans := spans_of(request.entry.versions, request.delivered_tokens)):
+            abort.weight_versions = [WeightVersionSpan(**span._asdict()) for span in spans]
         try:
             self._handle_abort_req(abort)
         except Exception:
