@@ -103,6 +103,7 @@ class AddedCorpora:
         """Roll back ``request``, because no group has applied it."""
         if isinstance(request, AddExternalCorpusReqInput) and request is self._last[0]:
             self._put(request.corpus_id or "", self._last[1])
+            self._last = None, None  # it may be sent again
 
     def next_missing(self, given: Collection[Any]) -> AddExternalCorpusReqInput | None:
         """The next corpus for a group that has received those in ``given``, or None if it has all."""

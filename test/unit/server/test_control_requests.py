@@ -657,6 +657,20 @@ def test_starting_group_gets_corpora_but_serves_without_them() -> None:
     play(script)
 
 
+def test_a_corpus_that_is_sent_again_after_a_crash_is_recorded() -> None:
+    async def script(w: World) -> None:
+        w.channel(0), w.channel(1)
+        corpus = AddExternalCorpusReqInput(corpus_id="a", token_chunks=[[1, 2]])
+        call = await begin(w.control.communicator("corpus", AddExternalCorpusReqOutput)(corpus))
+        w.lose(0, is_killed=True)
+        await steps()
+        w.answer(1, AddExternalCorpusReqOutput(success=True))
+        await call
+        assert w.changes.corpora.next_missing(()) is corpus
+
+    play(script)
+
+
 def test_starting_group_gets_the_settings_that_the_others_applied() -> None:
     """With another acceptance threshold for speculative decoding, the group would generate other outputs."""
 
