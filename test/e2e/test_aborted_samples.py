@@ -182,5 +182,4 @@ def test_server_ends_held_samples_with_the_fields_of_a_scheduler(sglang, models:
                 has_output = kind != "experts"
                 check(begun.result(60), sglang[kind].running if has_output else sglang[kind].queued, has_output)
                 check(new.result(60), sglang[kind].queued, has_output=False)
-            server.wait_ready()
             post(f"{server.url}/continue_generation")
