@@ -16,6 +16,14 @@ from sglang_kevlar.server.in_flight import SglangRequest
 
 #: older releases report no spans
 _HAS_SPANS = hasattr(AbortReq, "weight_versions")
+#: the fields of ``meta_info`` with an entry for each output token
+_PER_TOKEN_FIELDS = (
+    "output_token_logprobs",
+    "output_top_logprobs",
+    "output_token_ids_logprobs",
+    "output_token_sampling_mask",
+    "output_token_sampling_logprobs",
+)
 
 
 def complete(meta_info: dict[str, Any], request: SglangRequest, state: ReqState) -> None:
@@ -23,6 +31,13 @@ def complete(meta_info: dict[str, Any], request: SglangRequest, state: ReqState)
         _add_weight_versions(meta_info, request)
     if request.entry.delivered:
         _add_usage(meta_info, request, state)
+
+
+def drop_repeated(output: dict[str, Any]) -> None:
+    """SGLang repeats the text, the last token and all logprobs. An incremental stream's client would append them."""
+    output.update(text="", output_ids=[])
+    meta_info = output["meta_info"]
+    meta_info.update({name: [] for name in _PER_TOKEN_FIELDS if name in meta_info})
 
 
 def _add_weight_versions(meta_info: dict[str, Any], request: SglangRequest) -> None:

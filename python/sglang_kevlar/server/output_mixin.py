@@ -196,8 +196,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         if request is not None and isinstance(state.obj, GenerateReqInput):
             aborted_output.complete(meta_info, request, state)
         if isinstance(state.obj, GenerateReqInput) and state.obj.stream and self.incremental_streaming_output:
-            # SGLang repeats the whole text and the last token here. An incremental stream's client would append both.
-            state.out_list[-1].update(text="", output_ids=[])
+            aborted_output.drop_repeated(state.out_list[-1])
 
     def _finish_empty(self, abort: AbortReq, state: ReqState) -> None:
         self.rid_to_state.pop(abort.rid, None)

@@ -30,6 +30,10 @@ def output(rid: str, tokens: list[int], reason: dict[str, Any] | None = None) ->
     batch.completion_tokens = [len(TOKENS)]
     batch.reasoning_tokens = [2]
     batch.dp_ranks = [None]
+    batch.input_token_logprobs_val = [[]]
+    batch.input_token_logprobs_idx = [[]]
+    batch.output_token_logprobs_val = [[-1.0] * len(tokens)]
+    batch.output_token_logprobs_idx = [tokens]
     return batch
 
 
@@ -42,18 +46,21 @@ async def last_output(client: Client) -> dict[str, Any]:
     return {**last, "meta_info": meta | times}
 
 
-def test_held_request_with_tokens_ends_like_a_running_one(manager: Any) -> None:
+@pytest.mark.parametrize("is_incremental", [False, True])
+def test_held_request_with_tokens_ends_like_a_running_one(manager: Any, is_incremental: bool) -> None:
     from sglang.srt.managers.io_struct import AbortReq
     from sglang.srt.managers.req_types import FINISH_ABORT
     from sglang.srt.utils.weight_versions import compute_weight_version_spans
 
+    manager.incremental_streaming_output = is_incremental
+
     async def test() -> None:
         for stream in (False, True):
-            running = await begin(manager, f"running {stream}", stream=stream)
+            running = await begin(manager, f"running {stream}", stream=stream, return_logprob=True)
             last = output(f"running {stream}", [], FINISH_ABORT().to_json())
             last.weight_versions = [compute_weight_version_spans([], "default", len(TOKENS))]
             await manager.deliver(last)
-            held = await begin(manager, f"held {stream}", stream=stream)
+            held = await begin(manager, f"held {stream}", stream=stream, return_logprob=True)
             manager.failover.abort(AbortReq(rid=f"held {stream}", abort_message="Aborted"))
             found, expected = await last_output(held), await last_output(running)
             assert found.pop("meta_info") == expected.pop("meta_info")
