@@ -5,7 +5,8 @@
 
 SGLang's wheel contains its server tests as mixin classes (`sglang/test/kits`), which need no GPU themselves. For a
 baseline, start the server with ``--stock``: a test that fails there too fails because of the machine or the model.
-The exit status is 1 if a test failed.
+The tests pause the server without a key, so start ours with ``--admin-key-optional``. The exit status is 1 if a test
+failed.
 """
 
 from __future__ import annotations

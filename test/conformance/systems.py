@@ -78,11 +78,13 @@ USUAL_ANSWERS = ["--constrained-json-disable-any-whitespace", "--served-model-na
 ANSWERS = ["--enable-deterministic-inference", *USUAL_ANSWERS]
 PARSERS = ["--reasoning-parser", "qwen3", "--tool-call-parser", "qwen"]
 EXACT = ["--dtype", "float32", "--random-seed", "7"]
+#: ``--gather`` of the fault and recover commands drains replicas, and sends no key.
+GATHERS = ["--admin-key-optional"]
 
 
 def server_command(models: Path, port: int, *flags: str) -> list[str]:
     command = [sys.executable, "-m", "sglang_kevlar.launch_server", "--model-path", str(models / "llama-f32")]
-    return [*command, "--port", str(port), *EXACT, *PARSERS, *flags]
+    return [*command, "--port", str(port), *EXACT, *PARSERS, *GATHERS, *flags]
 
 
 def adapter(models: Path) -> list[str]:
@@ -213,7 +215,7 @@ def start_worker(models: Path, logs: Path, answers: Sequence[str], name: str, po
 def router_command(name: str, port: int, workers: list[str], routers: Path | None) -> list[str]:
     if name in OUR_ROUTERS:
         command = [sys.executable, "-m", "sglang_kevlar.launch_router", "--port", str(port)]
-        return [*command, "--router-mode", OUR_ROUTERS[name], "--worker-urls", *workers]
+        return [*command, *GATHERS, "--router-mode", OUR_ROUTERS[name], "--worker-urls", *workers]
     assert routers is not None
     command = [str(routers / "bin" / "python"), "-m", ROUTERS[name], "launch", "--host", "127.0.0.1"]
     command += ["--port", str(port), "--prometheus-port", str(free_port()), "--worker-urls", *workers]

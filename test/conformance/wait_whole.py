@@ -4,6 +4,8 @@
 wait_whole.py [--url URL]                 SGLang-Kevlar: all groups ready
 wait_whole.py [--url URL] --gather        the same, then flush the cache and route all requests to the first group
 wait_whole.py [--url URL] --workers FILE  a router: all its workers respond, and it reports them as healthy
+
+--gather needs a server or router with --admin-key-optional.
 """
 
 from __future__ import annotations

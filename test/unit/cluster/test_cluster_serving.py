@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from sglang_kevlar.cluster.serving import API_KEY
+API_KEY = "SGLANG_KEVLAR_API_KEY"
 
 
 class Frontend:
