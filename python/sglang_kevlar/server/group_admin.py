@@ -92,7 +92,8 @@ class GroupAdmin:
         """
         if owner == "operator":
             self.known(group).drains.pop(owner, None)
-        self._groups.kill(group, epoch, "restart asked for by an operator", planned=True)
+        cause = "restart asked for by an operator" if owner == "operator" else "restart after failed audits"
+        self._groups.kill(group, epoch, cause, planned=True)
 
     def known(self, group: int) -> KnownGroup:
         if (known := self._groups.known(group)) is None:
