@@ -12,9 +12,10 @@ import fcntl
 import os
 import secrets
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import psutil
@@ -100,6 +101,13 @@ def _held_files() -> Iterator[tuple[psutil.Process, Path]]:
 
 
 def _listens_at(process: psutil.Process, address: str, port: int) -> bool:
-    any_address = "::" if ":" in address else "0.0.0.0"
-    listening = {each.laddr for each in process.net_connections("tcp") if each.status == psutil.CONN_LISTEN}
-    return not listening.isdisjoint({(address, port), (any_address, port)})
+    """Whether a connection to this address gets to ``process``."""
+    own = _listening(process.net_connections("tcp"), port)
+    if not own.isdisjoint({address, "::" if ":" in address else "0.0.0.0"}):
+        return True
+    # A socket at ``::`` may also take IPv4, but the kernel prefers anybody's IPv4 socket.
+    return "::" in own and _listening(psutil.net_connections("tcp"), port).isdisjoint({address, "0.0.0.0"})
+
+
+def _listening(connections: Iterable[Any], port: int) -> set[str]:
+    return {each.laddr.ip for each in connections if each.status == psutil.CONN_LISTEN and each.laddr.port == port}

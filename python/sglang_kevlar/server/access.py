@@ -168,7 +168,8 @@ class AccessCheck:
                 await JSONResponse({"error": refusal.message}, refusal.status)(scope, receive, send)
                 return
             if sends(headers, keys.secret):
-                scope["headers"] = _with_bearer_token(scope, keys.api_key)
+                # A copy, because an outer layer may repeat the request at the launch's other frontends.
+                scope = {**scope, "headers": _with_bearer_token(scope, keys.api_key)}
         await self._app(scope, receive, send)
 
     def _refusal(self, scope: Scope, headers: Mapping[bytes, bytes]) -> Refusal | None:

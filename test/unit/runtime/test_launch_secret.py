@@ -38,6 +38,11 @@ def test_each_url_gets_the_secret_of_its_own_launch_while_that_runs():
         assert launch_secret.find(f"http://127.0.0.1:{port}") is None, "another listener has the port now"
 
 
+def test_a_dual_stack_port_has_its_secret_at_an_ipv4_address_too():
+    with launch("::") as (port, secret):
+        assert launch_secret.find(f"http://127.0.0.1:{port}") == secret
+
+
 def test_the_processes_of_a_launch_share_a_secret_that_only_their_user_can_read(tmp_path):
     path = Paths(str(tmp_path)).secret
     with launch("127.0.0.1", path) as (_, first), launch("127.0.0.1", path) as (port, second):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 from fastapi import FastAPI
 from starlette.middleware import Middleware
@@ -42,6 +44,17 @@ async def test_no_spelling_of_an_admin_route_lets_a_client_in(path, root_path):
     keys = Keys(secret="secret")
     assert await status_of(keys, path, root_path=root_path) == 403
     assert await status_of(keys, path, root_path=root_path, authorization="Bearer secret") == 200
+
+
+async def test_a_request_with_the_secret_can_be_repeated_at_another_frontend():
+    keys = Keys(api_key="client", secret="secret")
+    first, other = (AccessCheck(PlainTextResponse("passed"), ROUTES.need_of, keys) for _ in range(2))
+
+    async def at_both(scope, receive, send) -> None:
+        await first(scope, receive, AsyncMock())
+        await other(scope, receive, send)
+
+    assert (await Exchange(at_both, "POST", "/pause", b"", {"authorization": "Bearer secret"}).end()).status == 200
 
 
 async def test_the_optional_admin_key_is_still_required_once_it_is_set():
