@@ -75,9 +75,11 @@ def _checked(admin: WeightsAdmin, name: str, method: Any) -> Any:
             memory = ReleaseMemoryOccupationReqInput | ResumeMemoryOccupationReqInput
             if isinstance(obj, memory) and not drop_applied_tags(obj, admin.changes):
                 return None
-            if isinstance(obj, PauseGenerationReqInput) and obj.mode == "abort" and admin.changes.paused:
-                # A group that is paused in place finishes no request, and SGLang would wait for them forever.
-                await method(PauseGenerationReqInput(mode="retract"))
+            if isinstance(obj, PauseGenerationReqInput) and obj.mode == "abort":
+                admin.changes.note_abort_pause()
+                if admin.changes.paused:
+                    # A group that is paused in place finishes no request, and SGLang would wait for them forever.
+                    await method(PauseGenerationReqInput(mode="retract"))
         if admin.others is not None:
             return await admin.others.change(name, obj, lambda: method(obj, *args, **kwargs))
         return await method(obj, *args, **kwargs)

@@ -91,7 +91,7 @@ class WeightsPlugin(ServerPlugin):
         if self._changes.inherited:
             logger.info("restoring the runtime updates of the previous frontend")
             await self.admin.take_over_changes()
-            self.admin.manager.is_pause = self._changes.paused
+            self.admin.manager.is_pause = self._changes.holds_new_requests
 
     def check_call(self, obj: Any) -> None:
         control_guards.refuse_while_released(self._changes)

@@ -220,6 +220,7 @@ class _Saved:
     #: by name, the requests that give a group `changes`, whether or not it has applied an unconfirmed update
     repairs: dict[str, list[Any]]
     weights_ids: dict[int, tuple[int, str]]
+    is_paused_by_abort: bool = False
 
 
 def _after_update_from_disk(now: _Changes, request: UpdateWeightFromDiskReqInput, content: WeightsName) -> _Changes:
@@ -312,6 +313,8 @@ class UpdateLog:
         #: see `_Saved`
         self._doubtful: dict[str, int] = {}
         self._repairs: dict[str, list[Any]] = {}
+        #: see `note_abort_pause`
+        self._is_paused_by_abort = False
         #: `_changes` equals `_settled` with the updates in `_recent` applied, so a recent one can be rolled back.
         self._settled = self._changes
         self._recent: deque[_Update] = deque()
@@ -341,6 +344,7 @@ class UpdateLog:
                     self._doubtful = saved.doubtful
                     self._repairs = saved.repairs
                     self._weights_ids = saved.weights_ids
+                    self._is_paused_by_abort = saved.is_paused_by_abort
                     self._file_stamp = read
                     self._recent.clear()
         except FileNotFoundError:
@@ -410,6 +414,7 @@ class UpdateLog:
         }
         self._mark_changes()
         saved = _Saved(self._changes, having, dict(self._doubtful), dict(self._repairs), self._weights_ids)
+        saved.is_paused_by_abort = self._is_paused_by_abort
         if not all(update.is_confirmed for update in self._recent):
             self._leave_out_unconfirmed(saved)
         write_atomically(self._file, pickle.dumps(saved))
@@ -470,6 +475,8 @@ class UpdateLog:
         """
         if self.is_recent(request):
             return
+        if isinstance(request, ContinueGenerationReqInput):
+            self._is_paused_by_abort = False
         content = WeightsName(uuid.uuid4().hex)
         update = _Update(request, content, self._files_after(request), is_confirmed=recipients is None)
         update.recipients = {channel.place.name: channel.epoch for channel in recipients or ()}
@@ -495,6 +502,14 @@ class UpdateLog:
             self._changes, self._settled, self._recent, self._had = before
             why = f"{type(request).__name__}: cannot save the update for the next frontend: {error}"
             raise HTTPException(507, why) from error
+
+    def note_abort_pause(self) -> None:
+        """A pause with the mode ``abort`` reaches no group: only the frontend holds new requests back.
+
+        The next frontend must do that too, or they would run between two buckets of an update.
+        """
+        self._is_paused_by_abort = True
+        self.save_groups()
 
     def is_recent(self, request: Any) -> bool:
         """Whether ``request`` is an update that can still be rolled back."""
@@ -705,6 +720,11 @@ class UpdateLog:
     @property
     def paused(self) -> bool:
         return self._changes.pause is not None
+
+    @property
+    def holds_new_requests(self) -> bool:
+        """Whether generation is paused in any mode. With ``abort``, the groups are not `paused`."""
+        return self.paused or self._is_paused_by_abort
 
     @property
     def is_paused_in_place(self) -> bool:

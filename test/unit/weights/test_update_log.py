@@ -127,6 +127,15 @@ def test_initial_adapters_can_be_unloaded_and_reloaded():
     assert after(gone, back, gone_again).replay() == [gone]
 
 
+def test_next_frontend_holds_new_requests_from_a_pause_with_abort_until_generation_continues(tmp_path):
+    file = str(tmp_path / "changes")
+    UpdateLog(frozenset(), file).note_abort_pause()
+    changes = UpdateLog(frozenset(), file)
+    assert changes.holds_new_requests and not changes.paused and changes.replay() == []
+    changes.record(ContinueGenerationReqInput())
+    assert not UpdateLog(frozenset(), file).holds_new_requests
+
+
 def test_pause_lasts_until_continued_and_abort_is_no_pause():
     assert after(PauseGenerationReqInput(mode="in_place"), ContinueGenerationReqInput()).replay() == []
     assert after(PauseGenerationReqInput(mode="abort")).replay() == []
