@@ -342,6 +342,19 @@ class Dispatcher(Generic[RequestT]):
                     call.weights = weights
         self.waiting.requeue(changed)
 
+    def abandon_weights(self, old: WeightsName) -> None:
+        """No group will serve ``old`` again. Held requests whose clients have nothing yet take the current weights."""
+        held = [self.in_flight[each.rid] for each in self.waiting]
+        changed = [each for each in held if each.entry.weights == old and self.eligibility.may_begin_anew(each)]
+        for request in changed:
+            if request.entry.delivered:
+                self._drop_output(request)
+            self.journal.change_weights(request.entry, self.journal.weights)
+            if request.call is not None:
+                request.call.weights = self.journal.weights
+        self.waiting.requeue([request.entry.rid for request in changed])
+        self.pump()
+
     def follow_limits(self) -> None:
         """Find out which contexts the groups support now, and queue the held requests accordingly."""
         if self.groups.update_limits(self.waiting.queue.timeout_s):

@@ -86,6 +86,11 @@ class Eligibility:
             return _is_unbound(request)
         return self.lacks_weights(request)
 
+    @staticmethod
+    def may_begin_anew(request: InFlight) -> bool:
+        """Whether a request that is on no group may get its whole response from other weights."""
+        return _is_unbound(request) and (not request.entry.delivered or request.may_start_again)
+
     def adapter_holders(self, request: InFlight) -> frozenset[int]:
         """The external workers that have the request's adapter, and serve or are only suspect. No other group gets the
         request, unless there are none."""

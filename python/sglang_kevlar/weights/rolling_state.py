@@ -77,6 +77,7 @@ class RollingState(Rollout):
     async def refuse_old(self, member: tuple[int, int] | None) -> None:
         """Refuse requests with the old weights: all of them, or only those that run on the group ``member``."""
         if member is None:
+            self._requests.abandon_weights(self.old)
             for call in self._requests.calls:
                 call.refused |= call.weights == self.old
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kevlar_testing.fakes.actor_world import LENGTH, World, play
+from kevlar_testing.fakes.frontend_fakes import tokenized
 from kevlar_testing.fakes.rolling_weights import Control, Update, ask
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import Call
@@ -96,6 +97,25 @@ def test_stalled_client_does_not_block_the_update(roll: Any, answered: bool) -> 
         ask(w, "rest of it", call=stalled)
         await asyncio.sleep(0.1)
         assert w.refusals() == {"rest of it": "weights"}
+
+    roll(script)
+
+
+def test_only_streams_fail_when_the_last_group_with_unrecoverable_old_weights_crashes(roll: Any) -> None:
+    async def script(w: World, control: Control, driver: RollingUpdater) -> None:
+        control.not_replayable = "they came from tensors"
+        driver.start(Update(), "v1", 600.0)  # type: ignore[arg-type]
+        await asyncio.sleep(0.5)
+        for rid in ("stream", "not streamed", "without a token"):
+            w.actor.submit(tokenized(rid, [1], stream=rid != "not streamed"), None, call=Call(requests=[rid]))
+        await w.output(1, *((w.wire(rid), [7], "x", None) for rid in ("stream", "not streamed")))
+        await asyncio.sleep(2)
+        w.lose(1)
+        await asyncio.sleep(2)
+        assert w.refusals() == {"stream": "weights"}
+        for entry in map(w.actor.journal.get, ("not streamed", "without a token")):
+            assert (entry.attempt.group, entry.weights, len(entry.delivered)) == (0, "new", 0)
+        assert driver.status()["state"] == "done"  # type: ignore[index]
 
     roll(script)
 
