@@ -16,7 +16,7 @@ from sglang.srt.utils.weight_versions import WeightVersionSpan
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.version_spans import spans_of
+from sglang_kevlar.core.version_spans import VersionStarts, spans_of
 from sglang_kevlar.core.weight_labels import true_labels
 from sglang_kevlar.observability.events import Redirect
 from sglang_kevlar.server import aborted_output, response_marks
@@ -235,17 +235,19 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
         if (version := self.rolling.version_of(request.entry.weights)) is not None:
             meta_info["weight_version"] = version
         if request.ran_on is not None and request.ran_on.group in self.failover.groups.replaced_labels:
-            self._relabel(request.ran_on, meta_info)
+            self._relabel(request.ran_on, request.entry.versions, meta_info)
         if request.worker_meta is not None:
             request.worker_meta.add_to(meta_info)
         if request.entry.redirects or request.entry.marks:
             self._add_marks(request, meta_info)
 
-    def _relabel(self, lifecycle: GroupLifecycle, meta_info: Json) -> None:
+    def _relabel(self, lifecycle: GroupLifecycle, versions: VersionStarts, meta_info: Json) -> None:
         """The group has, or had, other weights than the version that its scheduler reports (`core.weight_labels`)."""
         replaced = self.failover.groups.replaced_labels[lifecycle.group]
         if lifecycle.has_replaced_weights:
             meta_info["weight_version"] = replaced
+        elif all(version != replaced for _, version in versions):
+            return  # it has come since the update, perhaps with tokens of the original weights from another group
         for field in ("weight_versions", "prefill_weight_versions"):
             spans = meta_info.get(field, ())
             labels = true_labels([span["version"] for span in spans], replaced, lifecycle.has_replaced_weights)
