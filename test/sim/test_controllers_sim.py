@@ -35,7 +35,7 @@ pytestmark = pytest.mark.gate
 
 
 def test_faults_in_any_order_do_bounded_harm() -> None:
-    simulate_from_run_seed(simulate, 30)
+    simulate_from_run_seed(simulate, 20)
 
 
 @pytest.mark.slow

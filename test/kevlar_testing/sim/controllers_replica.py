@@ -154,7 +154,7 @@ class Replica:
         self._launched = BatchSize(sum(chunks.values())) if is_prefill else BatchSize(requests=len(batch))
         for job in chunks:
             if self.channel.reports_progress and not job.is_started:
-                self.channel.put(StartedReqOutput(rid=job.message.rid, recomputed_tokens=0))
+                self._report_start(job)
             job.is_started = True
         harmful = next((job for job in batch if job.harms(is_prefill)), None)
         how = harmful and harmful.poison.how
@@ -180,6 +180,9 @@ class Replica:
             self._finish_chunks(chunks)
             self._deliver(batch, is_prefill, step_s)
 
+    def _report_start(self, job: Job) -> None:
+        self.channel.put(StartedReqOutput(rid=job.message.rid, recomputed_tokens=0))
+
     def _finish_chunks(self, chunks: dict[Job, int]) -> None:
         for job in [job for job in self.queue if job in chunks]:
             job.uncomputed -= chunks[job]
@@ -201,13 +204,16 @@ class Replica:
             text, job.sent = "x" * (job.generated - job.sent), job.generated
             if has_ended := job.generated == job.message.sampling_params.max_new_tokens:
                 self.running.remove(job)
-            rows.append((job.message.rid, [1], text, LENGTH if has_ended else None))
+            rows.append((job.message.rid, [self._next_token(job)], text, LENGTH if has_ended else None))
         if rows:
             self.world.served_at[self.group] = self.world.loop.now
             self.channel.put(str_batch(*rows))
         if not is_prefill:
             steps, requests, seconds, *_ = self._totals
             self._totals = StepCounters(steps + 1, requests + len(batch), seconds + step_s, 0, 0)
+
+    def _next_token(self, job: Job) -> int:
+        return 1
 
     async def _stand_still(self, lasts: Any) -> None:
         """Show the real failure detection one heartbeat for as long as the fault ``lasts``."""

@@ -85,6 +85,12 @@ class ControllersWorld(World):
         #: when audits have restarted each group, and whether that lost something
         self.audit_restarts: list[list[float]] = [[] for _ in self.known]
         self.has_lost_in_restart = False
+        #: what went wrong in other tasks than the episode's; `until` raises the first
+        self.errors_elsewhere: list[Exception] = []
+
+    def seed(self, seed: int) -> None:
+        self.random = random.Random(seed)
+        self.is_external = seed % 4 == 3
 
     def _start_frontend(self, loop: VirtualLoop, args: KevlarArgs) -> None:
         super().__init__(loop, args)
@@ -101,10 +107,19 @@ class ControllersWorld(World):
         self.actor.hooks.clear()
         self.wanted.clear()
         self._start_frontend(self.loop, self.args)
-        self.actor.spawn(self.actor.run())
+        self.actor.spawn(self.watched(self.actor.run()))
         for group in running:
             self._announce(group)
         await asyncio.sleep(0.5)
+
+    async def watched(self, task: Coroutine[Any, Any, None]) -> None:
+        try:
+            await task
+        except Exception as error:
+            self.errors_elsewhere.append(error)
+
+    def why_restart_harms(self) -> str:
+        return self.restart_would_lose
 
     # ---- the replicas' side --------------------------------------------------------------------------------------
 
@@ -130,7 +145,7 @@ class ControllersWorld(World):
     def kill(self, group: int, epoch: int, cause: str, planned: bool = False) -> None:
         if planned:  # the simulated operator calls `end` itself
             self.audit_restarts[group].append(self.loop.now)
-            self.has_lost_in_restart |= bool(self.restart_would_lose)
+            self.has_lost_in_restart |= bool(self.why_restart_harms())
         self.end(group, "operator" if planned else "unfit", cause)
 
     def start(self, group: int) -> None:
@@ -218,9 +233,11 @@ class ControllersWorld(World):
 
     async def until(self, condition: Callable[[], object], what: str, timeout_s: float = 3000) -> None:
         deadline = self.loop.now + timeout_s
-        while not condition():
+        while not (self.errors_elsewhere or condition()):
             assert self.loop.now < deadline, f"never: {what}"
             await asyncio.sleep(0.5)
+        if self.errors_elsewhere:
+            raise self.errors_elsewhere[0]
 
     async def settle(self, may_lose: int = 0) -> None:
         """Every ordinary request is complete, and the server is at full strength."""
@@ -531,10 +548,11 @@ def play_controllers(
     groups: int,
     seed: int = 0,
     hold_timeout_s: float = HOLD_TIMEOUT_S,
+    kind: type[ControllersWorld] = ControllersWorld,
     **flags: Any,
 ) -> None:
     async def main(w: ControllersWorld) -> None:
-        w.random, w.is_external = random.Random(seed), seed % 4 == 3
+        w.seed(seed)
         for group in range(groups):
             w.start(group)
         await asyncio.sleep(1)
@@ -544,7 +562,7 @@ def play_controllers(
     args = KevlarArgs(worker_groups=groups, hang_timeout=HANG_TIMEOUT_S, hold_timeout=hold_timeout_s, **flags)
     with patch.dict(os.environ):
         os.environ.pop(NO_SLOW_DETECTION_ENVIRONMENT, None)
-        play(main, args, ControllersWorld)
+        play(main, args, kind)
 
 
 def simulate(seed: int) -> None:
