@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
+import random
 import signal
 import socket
 import subprocess
@@ -30,6 +32,7 @@ from kevlar_testing.clients.trainers import (
     Publisher,
     Sample,
     Slime,
+    Strict,
     Trainer,
     Verl,
 )
@@ -72,13 +75,59 @@ def run(kind: type[Trainer], models: list[Path], folder: Path, pause: float = 2.
 @pytest.mark.parametrize(
     "kind",
     [
-        Slime,
         Broadcaster,
-        *(pytest.param(kind, marks=pytest.mark.slow) for kind in (Areal, Miles, Colocated, Publisher, Verl)),
+        *(pytest.param(kind, marks=pytest.mark.slow) for kind in (Slime, Areal, Miles, Colocated, Publisher, Verl)),
     ],
 )
 def test_samples_survive_kills(kind: type[Trainer], models: Path, other_weights: Path, tmp_path: Path) -> None:
     run(kind, [models / "llama-f32", other_weights], tmp_path)
+
+
+async def kill_a_rank(watched: Watched, delay_s: float, chance: random.Random) -> None:
+    await asyncio.sleep(delay_s)
+    async with asyncio.timeout(RETURN_TIMEOUT_S):
+        while True:
+            groups = (await asyncio.to_thread(watched.status))["groups"]
+            ready = [group for group in groups if group["state"] == "ready"]
+            if ready and watched.kill(chance.choice(ready)):
+                return
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize(
+    ("groups", "steps", "kills"),
+    [
+        pytest.param(2, 8, 2, marks=pytest.mark.timeout(500)),
+        *(pytest.param(groups, 200, 50, marks=[pytest.mark.slow, pytest.mark.timeout(7200)]) for groups in (1, 2)),
+    ],
+)
+def test_no_step_fails_while_ranks_are_killed_at_random_moments(
+    groups: int, steps: int, kills: int, models: Path, other_weights: Path, tmp_path: Path
+) -> None:
+    checkpoints, chance = [models / "llama-f32", other_weights], random.Random(groups)
+    # The first steps show how long one takes in each mode.
+    fatal_steps = set(chance.sample(range(len(Strict.MODES), steps), kills))
+    shortest_s: dict[str | None, float] = {}
+
+    async def train() -> Strict:
+        trainer, watched = Strict(server.url, checkpoints, tmp_path, 0), Watched.at(server.url)
+        while trainer.steps < steps:
+            began, mode = time.monotonic(), trainer.mode
+            if trainer.steps in fatal_steps:
+                await asyncio.gather(trainer.step(), kill_a_rank(watched, chance.uniform(0, shortest_s[mode]), chance))
+            else:
+                await trainer.step()
+            shortest_s[mode] = min(time.monotonic() - began, shortest_s.get(mode, math.inf))
+            trainer.steps += 1
+        return trainer
+
+    with Server(checkpoints[0], tmp_path / "log", "--weight-version", "0", groups=groups) as server:
+        samples = asyncio.run(train()).samples
+        tokens = LogprobVerifier(server.url, checkpoints).check(samples)
+    spanning = sum(len(sample.parts) > 1 for sample in samples)
+    repeated = server.log.read_text().count("the request is sent again")
+    print(f"{tokens} tokens of {len(samples)} samples, {spanning} of two versions; {repeated} calls lost their group")
+    assert spanning
 
 
 @pytest.mark.slow

@@ -190,6 +190,53 @@ class Miles(Trainer):
         self.samples += samples
 
 
+class Strict(Trainer):
+    """Repeats no call, so any error fails its step. It updates from disk under running samples, in each pause mode."""
+
+    #: None: it does not pause, so the update waits for the samples
+    MODES = ("retract", "in_place", "abort", None)
+
+    async def post(self, path: str, **body: Any) -> Any:
+        response = await self._client.post(path, json=body)
+        assert response.status_code == 200, f"step {self.steps}, {path}: {response.status_code} {response.text}"
+        return response.json() if path == "/generate" else None
+
+    @property
+    def mode(self) -> str | None:
+        return self.MODES[self.steps % len(self.MODES)]
+
+    async def step(self) -> None:
+        samples, old = list(self.prompts(BATCH)), str(self.version)
+        running = [asyncio.create_task(self.generate(sample)) for sample in samples]
+        await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+        await self._update()
+        await asyncio.gather(*running)
+        assert self.mode == "abort" or not any(sample.missing for sample in samples)
+        await asyncio.gather(*(self.generate(sample) for sample in samples if sample.missing))
+        for sample in samples:
+            versions = [part.version for part in sample.parts]
+            assert versions in ([old], [old, str(self.version)], [str(self.version)]), f"step {self.steps}: {versions}"
+        if self.mode == "in_place":
+            # The later tokens have attended to KV of the old weights, which is still cached.
+            await self.post("/flush_cache?timeout=60")
+            for sample in samples:
+                sample.parts = [part for part in sample.parts if part.version == old]
+        self.samples += samples
+
+    async def _update(self) -> None:
+        previous, folder = self._folder / f"weight_v{self.version:06d}", self.publish()
+        if self.mode is not None:
+            await self.post("/pause_generation", mode=self.mode)
+        if self.mode == "retract":
+            await self.post("/flush_cache")
+        update = {"model_path": str(folder), "weight_version": str(self.version)}
+        await self.post("/update_weights_from_disk", **update, flush_cache=self.mode != "in_place")
+        assert (await self._client.get("/model_info")).json()["weight_version"] == str(self.version)
+        shutil.rmtree(previous, ignore_errors=True)
+        if self.mode is not None:
+            await self.post("/continue_generation")
+
+
 class Colocated(Trainer):
     """Shares the server's devices, as slime and verl can.
 
