@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -59,6 +60,9 @@ from sglang_kevlar.weights.update_log import REVERSIBLE_UPDATES, UpdateLog, chan
 from sglang_kevlar.weights.update_split import UpdateGroups
 
 logger = logging.getLogger(__name__)
+
+#: Far fewer updates fail while one starting group loads one of them.
+MAX_ROLLED_BACK_LOADS = 1024
 
 
 class _WeightsLostError(Exception):
@@ -118,6 +122,8 @@ class ReplayingControlRequests(ControlRequests):
         self._has_lost_update = False
         #: name of the last weights that a starting group could get neither from files nor from a peer
         self._unavailable_weights: WeightsName | None = None
+        #: the last updates from disk that were rolled back; a starting group may still be loading one
+        self._rolled_back_loads: deque[Any] = deque(maxlen=MAX_ROLLED_BACK_LOADS)
         #: see `UpdateLock.suspended`
         self.suspend_update_lock: Callable[[], contextlib.AbstractAsyncContextManager[None]] = contextlib.nullcontext
         #: the rolling update in progress, or None
@@ -456,7 +462,7 @@ class ReplayingControlRequests(ControlRequests):
             name = rolling.old if old and rolling is not None else self._changes.content
             missing = _not_among(wanted, applied)
             if outdated := _not_among(applied, wanted):
-                reason = await self._undo(channel, outdated[0])
+                reason = await self._undo(channel, outdated[0], missing)
                 applied = _not_among(applied, outdated[:1])
             elif checked != name and self._has_loaded_files(missing):
                 reason = await self._replaced_weights.check(channel, name)
@@ -478,10 +484,19 @@ class ReplayingControlRequests(ControlRequests):
         """Whether a group that lacks only the ``missing`` updates has its final weights, and has them from files."""
         return self._changes.not_replayable is None and not any(map(changes_weights, missing))
 
-    async def _undo(self, channel: Channel, change: Any) -> str | None:
+    def _is_overwritten(self, change: Any, missing: list[Any]) -> bool:
+        """Whether a group will get an update from disk that the other groups have loaded after ``change``."""
+        if not isinstance(change, UpdateWeightFromDiskReqInput) or self.rolling is not None:
+            return False
+        was_rolled_back = any(change is other for other in self._rolled_back_loads)
+        return not was_rolled_back and any(isinstance(other, UpdateWeightFromDiskReqInput) for other in missing)
+
+    async def _undo(self, channel: Channel, change: Any, missing: list[Any]) -> str | None:
+        # Trainers replace weights or adapters at every step. If that restarted the group, it might never catch up.
+        if self._is_overwritten(change, missing):
+            return None
         if not isinstance(change, ADAPTER_LOADS):
             return "an update that it had received was rolled back or replaced meanwhile"
-        # Trainers unload an adapter at every step. If that restarted the group, it might never catch up.
         return await self._replay(channel, adapter_replay.undoing(change))
 
     def _needs_peer_copy(self, fetched: str | None) -> bool:
@@ -637,6 +652,8 @@ class ReplayingControlRequests(ControlRequests):
     def _retract(self, request: Any, name: str) -> None:
         """Roll back a request. No group that stays up to date may have applied it."""
         self._changes.retract(request)
+        if isinstance(request, UpdateWeightFromDiskReqInput):
+            self._rolled_back_loads.append(request)
         for channel in self._groups.channels.values():
             channel.lifecycle.has_all_updates |= channel.lifecycle.is_up_to_date
         self._changes.save_groups()

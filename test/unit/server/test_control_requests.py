@@ -334,6 +334,31 @@ def test_polls_and_discards_do_not_wait_for_a_group() -> None:
     play(script)
 
 
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_a_starting_group_catches_up_with_an_update_that_overtakes_its_load(is_rolled_back: bool) -> None:
+    """But not if it has loaded a rolled back update, of which a later one might leave some tensors."""
+
+    async def script(w: World) -> None:
+        w.channel(0)
+        call = await begin(w.control.update_weights_from_disk(disk("/first")))
+        preparing = await begin(w.control.prepare(w.channel(1, up_to_date=False)))
+        w.answer(0, done(not is_rolled_back))
+        await call
+        call = await begin(w.control.update_weights_from_disk(second := disk("/second")))
+        w.answer(0, done())
+        await call
+        w.answer(1, done())
+        await steps()
+        if is_rolled_back:
+            assert "rolled back" in await preparing
+        else:
+            assert w.sent[-1] == (1, second)
+            w.answer(1, done())
+            assert await preparing is None and w.channels[1].lifecycle.weights == w.changes.content
+
+    play(script)
+
+
 def test_a_collective_is_not_repeated() -> None:
     async def script(w: World) -> None:
         w.channel(0)
