@@ -52,9 +52,8 @@ def test_240_seeds(first: int) -> None:
         slow_restarts.simulate(seed)
 
 
-@pytest.mark.parametrize("is_older_version", [False, True])
-def test_a_prompt_is_not_refused_before_it_has_failed_in_the_smallest_chunks(is_older_version: bool) -> None:
-    play_restarts(partial(slow_restarts.long_prompt_episode, is_older_version=is_older_version), 1)
+def test_a_prompt_is_not_refused_before_it_has_failed_in_the_smallest_chunks() -> None:
+    play_restarts(slow_restarts.long_prompt_episode, 1)
 
 
 def check_week(seed: int, groups: int = 1) -> None:

@@ -1,7 +1,7 @@
 """What users have stored keeps opening. docs/reference/api.md lists the formats.
 
-The files in ``stored_formats`` are as 0.4.0 read or wrote them, unless their name has another commit. The results in
-them are made up, or come from a fake server. Never change one to make a test pass: add another.
+The files in ``stored_formats`` are as commit 140c4c57 read or wrote them, unless their name has another commit. The
+results in them are made up, or come from a fake server. Never change one to make a test pass: add another.
 """
 
 from __future__ import annotations

@@ -112,9 +112,7 @@ class Replica:
     @property
     def limit(self) -> BatchSize:
         switch = self.world.switches[self.group].get(BATCH_LIMIT)
-        if switch is None:
-            return BatchSize()
-        return switch.limit if self.world.is_older_version else switch.limit_in_force
+        return BatchSize() if switch is None else switch.limit_in_force
 
     @property
     def record(self) -> BatchRecord | None:

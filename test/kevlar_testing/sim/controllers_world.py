@@ -66,8 +66,6 @@ class ControllersWorld(World):
         self._had_crashed: set[int] = set()
         self.load_fault: LoadFault | None = None
         self.load_crashes = 0
-        #: whether the replicas are of a version that knows no chunk size for trials
-        self.is_older_version = False
         #: the largest batches that any replica has finished
         self.ran_well = BatchSize()
         #: --max-queued-requests of each replica

@@ -178,14 +178,13 @@ async def failover_episode(w: ControllersWorld) -> None:
         await served_within(w, clients, 1)
 
 
-async def long_prompt_episode(w: ControllersWorld, is_older_version: bool = False) -> None:
+async def long_prompt_episode(w: ControllersWorld) -> None:
     """A prompt fails until its chunks are smaller than the first limit makes them. It is no poison request."""
-    w.is_older_version = is_older_version
     w.load_fault = LoadFault(BatchSize(prefill_tokens=200))
     clients = Clients(w)
     clients.patience_s = 10_000.0
     clients.start(5, 1000)
-    await served_within(w, clients, 3 if is_older_version else 2)
+    await served_within(w, clients, 2)
 
 
 async def kills_episode(w: ControllersWorld) -> None:

@@ -168,7 +168,7 @@ def test_only_a_loop_that_continues_takes_a_limit_below_the_floor_and_never_for_
         replicas.crash(failed, ran_well=tiny)
 
 
-def test_a_permanent_limit_of_an_older_frontend_ends_if_it_is_below_the_floor(replicas: Replicas) -> None:
+def test_a_permanent_limit_from_before_a_frontends_restart_ends_below_the_floor(replicas: Replicas) -> None:
     replicas.limits.adopt(replicas.lifecycles[0], BatchSize(requests=1), is_permanent=True)
     replicas.limits.adopt(replicas.lifecycles[1], BatchSize(requests=8), is_permanent=True)
     replicas.serve(CLEAN_S)

@@ -40,7 +40,7 @@ def test_other_weights_and_a_missed_flush_end_the_kv(rank, changed):
 
 
 @pytest.mark.parametrize("last", [plan(flushing=True), plan(content=""), plan(last_flush="")])
-def test_a_rank_that_ends_in_a_flush_or_an_update_or_under_an_older_frontend_leaves_nothing(rank, last):
+def test_a_rank_that_ends_in_a_flush_or_an_update_or_without_a_known_flush_leaves_nothing(rank, last):
     rank(plan(), last)
     assert not rank().accepts(plan()) and not rank().accepts(last)
 

@@ -134,7 +134,7 @@ def test_records_survive_a_round_trip() -> None:
 )
 def test_record_that_peers_would_reject_is_detected_before_sending(request_) -> None:
     whole = opened("r")
-    whole = type(whole)(rid="r", principal=P, key="k", request=request_)
+    whole = type(whole)(rid="r", principal=P, stream_id="id", key="k", request=request_)
     assert why_not_recorded(request_, size_of(whole)) is not None
     decoder.decode(encode([without_content(whole)]))
 
@@ -143,7 +143,7 @@ def test_record_that_peers_accept_is_not_withheld() -> None:
     largest = http(
         path="/" * MAX_PATH, query=b"q" * MAX_QUERY, headers=[(b"x", b"y")] * MAX_HEADERS, root_path="/" * MAX_PATH
     )
-    whole = type(opened("r"))(rid="r", principal=P, key="k", request=largest)
+    whole = type(opened("r"))(rid="r", principal=P, stream_id="id", key="k", request=largest)
     assert why_not_recorded(largest, size_of(whole)) is None
     decoder.decode(encode([whole]))
 

@@ -196,7 +196,6 @@ def test_a_node_ends_its_daemons_when_the_first_does_without(tmp_path: Path) -> 
         assert [daemon.is_killed for daemon in host.daemons] == [not notes]
 
 
-def test_an_order_without_notes_is_that_of_older_versions() -> None:
-    assert msgspec.msgpack.decode(encode(MeetingMessage(host="h", port=1))) == {"type": "start", "host": "h", "port": 1}
+def test_an_order_carries_its_notes_to_the_other_nodes() -> None:
     order = MeetingMessage(host="h", port=1, notes={LOAD: 2})
     assert decode(encode(order)) == order
