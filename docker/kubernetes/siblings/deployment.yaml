@@ -19,7 +19,7 @@ spec:
       terminationGracePeriodSeconds: 300
       containers:
         - name: sglang
-          image: sglang-kevlar:0.4.0-sglang1.0-drop-in  # siblings: in place of SGLang's image
+          image: sglang-kevlar:0.4.1-sglang1.0-drop-in  # siblings: in place of SGLang's image
           command: [python3, -m, sglang.launch_server]
           args:
             - --model-path=/models/model
