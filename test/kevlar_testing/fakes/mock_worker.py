@@ -84,6 +84,15 @@ def _abort_connections(runner: web.AppRunner) -> None:
             connection.transport.abort()
 
 
+def _completion_event(job: Job, prompt: Sequence[int], reason: Mapping[str, Any] | None) -> dict[str, Any]:
+    """As in SGLang, it has no weight version."""
+    new = [] if job.abort is not None and reason is job.abort else job.tokens[-1:]
+    choice = {"index": 0, "text": Letters().decode(new), "finish_reason": reason and reason["type"], "token_ids": new}
+    if len(job.tokens) == 1:
+        choice["prompt_token_ids"] = prompt
+    return {"id": job.rid, "object": "text_completion", "choices": [choice]}
+
+
 class StandIn:
     """One server. It crashes like a killed process: all connections break, and the port closes."""
 
@@ -136,6 +145,8 @@ class StandIn:
         self.weights_probes = 0
         #: whether such a probe breaks all connections
         self.breaks_at_probe = False
+        #: the statuses with which the next of those probes fail; 200 stands for an abort
+        self.probe_failures: list[int] = []
         #: whether the server reports not ready, and whether it is shutting down; it still accepts requests
         self.unready = self.ends = False
         #: The requests for ``/server_info`` during the shutdown. Any of them could keep SGLang from exiting: it stops
@@ -193,6 +204,7 @@ class StandIn:
                 web.get("/ready", self._is_ready),
                 web.post("/generate", self._counted),
                 web.put("/generate", self._counted),
+                web.post("/v1/completions", self._counted),
                 web.post("/v1/detokenize", self._detokenize),
                 web.post("/abort_request", self._abort),
             ]
@@ -362,6 +374,8 @@ class StandIn:
 
     async def _counted(self, request: web.Request) -> web.StreamResponse:
         body = await request.json()
+        if request.path == "/v1/completions":  # only streams whose prompt is token ids
+            body |= {"input_ids": body["prompt"], "sampling_params": {"max_new_tokens": body["max_tokens"]}}
         if body.get("return_logprob") and str(body.get("rid")).startswith(PROBE_RID_PREFIX):
             return await self._score(request)
         rank = body.get("routed_dp_rank")
@@ -381,6 +395,9 @@ class StandIn:
         self.weights_probes += 1
         if self.breaks_at_probe:
             self.break_connections()
+        if self.probe_failures:
+            meta = {"finish_reason": {"type": "abort", "message": "Aborted"}}
+            return web.json_response({"meta_info": meta}, status=self.probe_failures.pop(0))
         with contextlib.suppress(ConnectionResetError):
             await self._until(request, lambda: not (self.hangs or self.paused))
         logprobs = [[-1.0 - token / 8 - self.logprob_shift, token, None] for token in range(16)]
@@ -472,6 +489,8 @@ class StandIn:
                     **self.more_meta,
                 }
                 event = {"text": Letters().decode(shown), "output_ids": shown, "meta_info": meta}
+                if request.path == "/v1/completions":
+                    event = _completion_event(job, prompt, reason)
                 written = json.dumps(event, separators=(",", ":"), ensure_ascii=False)
                 await response.write(f"data: {written}\n\n".encode())
             await response.write(b"data: [DONE]\n\n")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -208,17 +209,57 @@ async def test_probe_of_a_worker_that_joins_decides_about_a_failover_to_it(fleet
             assert await stream == RIGHT and marks == [expected]
 
 
-@pytest.mark.parametrize("info", [{}, {"enable_memory_saver": True}], ids=["updated", "may sleep"])
-async def test_worker_that_a_trainer_drives_is_probed_only_while_clients_generate(fleet, monkeypatch, info) -> None:
+async def test_worker_that_a_trainer_drives_is_probed_only_while_clients_generate(fleet, monkeypatch) -> None:
     monkeypatch.setattr(weights_probe, "POLL_INTERVAL_S", 0.01)
-    async with fleet(2, info) as ours:
+    async with fleet() as ours:
         await update(ours, 0, 1)
         await asyncio.sleep(0.2)
-        assert [worker.weights_probes for worker in ours.workers] == [0 if info else weights_probe.RUNS] * 2
+        assert [worker.weights_probes for worker in ours.workers] == [weights_probe.RUNS] * 2
         one, other = (known(ours, group).lifecycle for group in (0, 1))
         assert one.identity.compare(other.identity) is Match.UNKNOWN
         stream = await ours.begin(tokens=10_000)
         await eventually(lambda: one.identity.compare(other.identity) is Match.EQUAL)
+        stream.cancel()
+
+
+async def test_worker_that_may_sleep_is_probed_only_while_it_generates_itself(fleet, monkeypatch) -> None:
+    monkeypatch.setattr(weights_probe, "POLL_INTERVAL_S", 0.01)
+    async with fleet(2, {"enable_memory_saver": True}) as ours:
+        one, other = (known(ours, group).lifecycle for group in (0, 1))
+        streams = [await ours.begin(tokens=10_000)]
+        await eventually(lambda: one.identity.probe)
+        await asyncio.sleep(0.1)
+        assert [worker.weights_probes for worker in ours.workers] == [weights_probe.RUNS, 0]
+        streams.append(await ours.begin(tokens=10_000))
+        await eventually(lambda: one.identity.compare(other.identity) is Match.EQUAL)
+        for stream in streams:
+            stream.cancel()
+
+
+@pytest.mark.parametrize("status", [200, 502], ids=["aborted", "bad gateway"])
+async def test_probe_that_fails_is_repeated(fleet, monkeypatch, status: int) -> None:
+    for name in ("POLL_INTERVAL_S", "MIN_INTERVAL_S"):
+        monkeypatch.setattr(weights_probe, name, 0.001)
+    async with fleet() as ours:
+        ours.workers[1].probe_failures = [status] * 2
+        await restart(ours, 1)
+        stream = await ours.begin(tokens=10_000)
+        one, other = (known(ours, group).lifecycle for group in (0, 1))
+        await eventually(lambda: one.identity.compare(other.identity) is Match.EQUAL)
+        stream.cancel()
+
+
+async def test_renewal_that_keeps_failing_is_given_up_and_leaves_the_earlier_probe(fleet, monkeypatch) -> None:
+    for name in ("POLL_INTERVAL_S", "MIN_INTERVAL_S", "RENEWAL_INTERVAL_S"):
+        monkeypatch.setattr(weights_probe, name, 0.001)
+    async with fleet() as ours:
+        worker = ours.workers[0]
+        worker.weights_probes, worker.probe_failures = 0, [500] * 100
+        await restart(ours, 1)
+        stream = await ours.begin(tokens=10_000)
+        await eventually(lambda: worker.weights_probes and known(ours, 0).probe_due_at == math.inf)
+        assert known(ours, 0).lifecycle.identity.compare(known(ours, 1).lifecycle.identity) is Match.EQUAL
+        assert worker.weights_probes == weights_probe.MAX_FAILED_PROBES
         stream.cancel()
 
 

@@ -81,10 +81,11 @@ class ExternalWorker(KnownGroup):
         #: How its weights differ from the others' since its restart; None if they do not.
         self.difference: Difference | None = None
         #: For `weights_probe`: when its last probe began, and when the next may (monotonic time; infinite if none is
-        #: due). And how many probes in a row have lost their connection.
+        #: due). And how many probes in a row have lost their connection, and how many were aborted or got a 5xx.
         self.probed_at = -math.inf
         self.probe_due_at = math.inf
         self.broken_probes = 0
+        self.failed_probes = 0
         self.on_readmitted: Callable[[], None] = lambda: None
         #: How long the worker gets no requests after the frontend has fenced it.
         self.backoff = Backoff(args.restart_backoff, args.restart_backoff_max)

@@ -1,7 +1,8 @@
 """Takes the fingerprint of an external worker's weights (`core.weights_identity.Probe`), when it joins or changes.
 
 A probe is a request like any other, and a trainer expects none while it flushes the cache or has released the GPU's
-memory. So a worker that may be in a trainer's hands is probed only while clients generate through this router.
+memory. So a worker that may be in a trainer's hands is probed only while clients generate through this router,
+and one that can release its memory only while they generate on that very worker.
 """
 
 from __future__ import annotations
@@ -42,12 +43,18 @@ MIN_INTERVAL_S = 5.0
 RENEWAL_INTERVAL_S = 60.0
 #: A worker is not probed any more once so many probes in a row have lost their connection: they may be crashing it.
 MAX_BROKEN_PROBES = 2
+#: A probe that is aborted or gets a 5xx is tried so many times, with exponential backoff from `MIN_INTERVAL_S`.
+MAX_FAILED_PROBES = 6
 #: the prompt for a worker without a tokenizer
 TOKEN_IDS = list(range(100, 164))
 
 
 class NotNowError(Exception):
     """The worker is busy or paused, and may answer a later probe."""
+
+
+class ProbeFailedError(NotNowError):
+    """The probe was aborted, as by a pause, or has met an error of the worker or of a proxy."""
 
 
 class WeightsProbes:
@@ -60,7 +67,7 @@ class WeightsProbes:
     async def at_join(self, worker: ExternalWorker, http: WorkerHttp, facts: ServerFacts) -> Probe | None:
         """Probe a worker that is about to join. None: that is not possible, or has to happen later. Raises OSError."""
         worker.probe_due_at = -math.inf
-        if facts.info.get("enable_memory_saver"):
+        if _may_sleep(facts):
             return None
         with suppress(NotNowError):
             probe = await _take(worker, http, facts, JOIN_TIMEOUT_S)
@@ -80,6 +87,7 @@ class WeightsProbes:
 
     def on_changed(self, worker: ExternalWorker) -> None:
         worker.probe_due_at = -math.inf
+        worker.failed_probes = 0
         self._has_work.set()
 
     async def run(self) -> NoReturn:
@@ -100,7 +108,7 @@ class WeightsProbes:
         elif any(channel.generates for channel in channels):
             for worker, channel in workers.items():
                 is_due = worker.probe_due_at <= clock.monotonic() and worker not in self._running
-                if is_due and channel.lifecycle.serves:
+                if is_due and channel.lifecycle.serves and _is_awake(channel):
                     self._running[worker] = asyncio.get_running_loop().create_task(self._probe(worker, channel))
 
     async def _probe(self, worker: ExternalWorker, channel: WorkerChannel) -> None:
@@ -108,7 +116,7 @@ class WeightsProbes:
         began_at = worker.probed_at = clock.monotonic()
         try:
             with suppress(NotNowError, OSError), channel.probing():
-                probe = await _take(worker, channel.http, channel.server, TIMEOUT_S)
+                probe = await _take(worker, channel.http, channel.server, TIMEOUT_S, lambda: _is_awake(channel))
                 if lifecycle.is_ready and not lifecycle.has_changed_weights_since(began_at):
                     worker.probe_due_at = math.inf
                     _record(channel, probe)
@@ -123,6 +131,15 @@ def _worker_of(channel: WorkerChannel) -> ExternalWorker:
     return worker
 
 
+def _may_sleep(facts: ServerFacts) -> bool:
+    return bool(facts.info.get("enable_memory_saver"))
+
+
+def _is_awake(channel: WorkerChannel) -> bool:
+    """No poll shows that a worker has released its memory, and a client's request may only wait there in a pause."""
+    return not _may_sleep(channel.server) or (channel.generates and not channel.may_be_paused)
+
+
 def _record(channel: WorkerChannel, probe: Probe | None) -> None:
     lifecycle = channel.lifecycle
     if lifecycle.identity.probe is not None:
@@ -132,14 +149,27 @@ def _record(channel: WorkerChannel, probe: Probe | None) -> None:
     lifecycle.identity = replace(lifecycle.identity, probe=probe)
 
 
-async def _take(worker: ExternalWorker, http: WorkerHttp, facts: ServerFacts, timeout_s: float) -> Probe | None:
-    """None if the worker cannot be probed. Raises NotNowError, OSError."""
+async def _take(
+    worker: ExternalWorker,
+    http: WorkerHttp,
+    facts: ServerFacts,
+    timeout_s: float,
+    is_awake: Callable[[], bool] = lambda: True,
+) -> Probe | None:
+    """None if the worker cannot be probed. ``is_awake`` is asked before each run. Raises NotNowError, OSError."""
     generates_alone = not (facts.worker_type or facts.info.get("is_embedding") or facts.info.get("dllm_algorithm"))
     if not generates_alone or worker.broken_probes >= MAX_BROKEN_PROBES:
         return None
+    runs: list[tuple[float, ...]] = []
     try:
         async with asyncio.timeout(timeout_s):
-            runs = tuple([await _ask(http, facts, timeout_s) for _ in range(RUNS)])
+            for _ in range(RUNS):
+                if not is_awake():
+                    raise NotNowError
+                runs.append(await _ask(http, facts, timeout_s))
+    except ProbeFailedError as why:
+        _back_off(worker, why)
+        raise
     except TimeoutError:
         raise NotNowError from None
     except OSError:
@@ -150,8 +180,24 @@ async def _take(worker: ExternalWorker, http: WorkerHttp, facts: ServerFacts, ti
     except InconclusiveError as why:
         logger.info("The weights of %s cannot be probed, so a failover from or to it is marked: %s", http.url, why)
         return None
-    worker.broken_probes = 0
-    return Probe(runs) if len(set(map(len, runs))) == 1 else None
+    worker.broken_probes = worker.failed_probes = 0
+    return Probe(tuple(runs)) if len(set(map(len, runs))) == 1 else None
+
+
+def _back_off(worker: ExternalWorker, why: ProbeFailedError) -> None:
+    """The failure says nothing about the weights, so an earlier probe of them stays valid."""
+    worker.failed_probes += 1
+    if worker.failed_probes < MAX_FAILED_PROBES:
+        worker.probe_due_at = clock.monotonic() + MIN_INTERVAL_S * 2 ** (worker.failed_probes - 1)
+    else:
+        worker.probe_due_at = math.inf
+        logger.info("Probes of the weights of %s keep failing, so they pause until it changes: %s", worker.url, why)
+
+
+def _is_aborted(response: Any) -> bool:
+    with suppress(LookupError, TypeError):
+        return bool(response["meta_info"]["finish_reason"]["type"] == "abort")
+    return False
 
 
 async def _ask(http: WorkerHttp, facts: ServerFacts, timeout_s: float) -> tuple[float, ...]:
@@ -167,6 +213,8 @@ async def _ask(http: WorkerHttp, facts: ServerFacts, timeout_s: float) -> tuple[
     status, response = await http.ask("/generate", body=body, seconds=timeout_s)
     if status in (429, 503):
         raise NotNowError
+    if status >= 500 or _is_aborted(response):
+        raise ProbeFailedError("it was aborted" if status == 200 else f"it got status {status}")
     if status != 200:
         raise InconclusiveError(f"it refuses the probe with status {status}")
     scores = scores_in(response)
