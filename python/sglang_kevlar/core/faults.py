@@ -39,6 +39,8 @@ class FaultKind(Enum):
     INTERNAL_ERROR = auto()
     #: The connection, or the KV transfer from a prefill worker, broke. Or a proxy has responded in the worker's place.
     CONNECTION = auto()
+    #: The worker has resumed the response with another weight version than it had when the request went there.
+    UPDATED = auto()
     #: A proxy stopped waiting for the response, which may take as long on any worker.
     GATEWAY_TIMEOUT = auto()
     PREFILL_CRASH = auto()
@@ -124,6 +126,7 @@ class _Rule(NamedTuple):
 _RULES = {
     FaultKind.INTERNAL_ERROR: _Rule(1, False),
     FaultKind.CONNECTION: _Rule(3, True),
+    FaultKind.UPDATED: _Rule(3, True),
     FaultKind.GATEWAY_TIMEOUT: _Rule(1, False),
     FaultKind.PREFILL_CRASH: _Rule(2, True),
     FaultKind.SILENCE: _Rule(2, True),

@@ -70,6 +70,9 @@ class Retries:
             return self._on_too_long(request, attempt.group, fault)
         if fault.kind is FaultKind.NOT_RESUMED:
             return Step.END if dispatcher.try_elsewhere(request) else Step.PASS_ON
+        has_followed_update = self.aborts.follow_update(request)
+        if fault.kind is FaultKind.UPDATED and has_followed_update:
+            return Step.RESEND
         if fault.kind is FaultKind.NO_ADAPTER:
             self.groups.channel(attempt.group).lifecycle.adapters.discard(request.adapter or "")
         has_failed_over = entry.redirects > entry.uncounted_migrations
@@ -84,14 +87,7 @@ class Retries:
             message = f"request {entry.rid}: {decision.failure.message}"
             dispatcher.refuse(request, replace(decision.failure, message=message), aborts=True)
         elif decision.step is Step.MIGRATE:
-            if fault.blames_worker or fault.kind is FaultKind.INTERNAL_ERROR:
-                reason = {"type": "abort", "status_code": fault.status, "message": fault.message}
-                is_settled = not fault.blames_worker or decision.group == attempt.group
-                _note_failure(request, reason, array("q"), is_settled)
-            elif fault.is_returnable:
-                self.aborts.watch(request)
-            dispatcher.abort_attempt(request)
-            dispatcher.relocate(request, Cause.RETRY, decision.group)
+            self._migrate(request, fault, decision.group)
         elif decision.step is not Step.PASS_ON and self._has_lost_weights(request):
             dispatcher.abort_attempt(request)
             dispatcher.relocate(request, Cause.RETRY)
@@ -100,8 +96,19 @@ class Retries:
         dispatcher.pump()
         return Step.END
 
+    def _migrate(self, request: InFlight, fault: Fault, group: int | None) -> None:
+        if fault.blames_worker or fault.kind is FaultKind.INTERNAL_ERROR:
+            reason = {"type": "abort", "status_code": fault.status, "message": fault.message}
+            is_settled = not fault.blames_worker or group == request.attempt.group
+            _note_failure(request, reason, array("q"), is_settled)
+        elif fault.kind is FaultKind.ABORT:
+            self.aborts.watch(request, fault)
+        self.dispatcher.abort_attempt(request)
+        self.dispatcher.relocate(request, Cause.RETRY, group)
+
     def pass_on_aborts(self) -> None:
         """Move the `PauseAborts.stranded` requests on, or else give their clients the abort."""
+        self.aborts.mark_waiting_streams()
         for request in self.aborts.stranded():
             if request.entry.attempt is None or self.on_fault(request, RETURNABLE_ABORT) is Step.PASS_ON:
                 self.dispatcher.pass_on_abort(request)

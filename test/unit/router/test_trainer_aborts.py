@@ -14,11 +14,12 @@ from typing import Any
 import pytest
 
 from kevlar_testing.fakes.mock_fleet import Fleet, Sample, fleets
-from kevlar_testing.fakes.mock_worker import StandIn, answer
-from kevlar_testing.fakes.relay_world import eventually
+from kevlar_testing.fakes.mock_worker import Letters, StandIn, answer
+from kevlar_testing.fakes.relay_world import Router, eventually
 from sglang_kevlar.router.relay.resume.generate import GenerateStream
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.workers import monitor
 from sglang_kevlar.router.workers.server_info import facts_of
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
@@ -103,6 +104,88 @@ async def test_chat_waits_until_the_pause_of_all_workers_ends(tmp_path: Path, mo
         ours.failover.retries.pass_on_aborts()
         ours.workers[1].paused = False
         assert await chat == ("length", answer(PROMPT, 300))
+
+
+async def complete(ours: Fleet, tokens: int) -> tuple[str, set[str]]:
+    """The text, or else the error, and the marks of a stream on an API that has no weight versions."""
+    front = ours._front
+    if not isinstance(front, Router):
+        front.path = "/v1/completions"
+        client = front.ask("completion", PROMPT, tokens)
+        await eventually(lambda: ours.failover.journal.get("completion"))
+        entry = ours.failover.journal.get("completion")
+        await client.ended.wait()
+        return client.reason.get("message") or Letters().decode(client.tokens), set(entry.marks)
+    body = {"model": "m", "prompt": PROMPT, "max_tokens": tokens, "temperature": 0, "stream": True}
+    response = await front.ask("/v1/completions", body)
+    events = [json.loads(line[6:]) for line in response.body.splitlines() if line.startswith(b"data: {")]
+    if "error" in events[-1]:
+        return events[-1]["error"]["message"], set()
+    marks = {"unknown_weights"} if b'"unknown_weights"' in response.body else set()
+    return "".join(choice["text"] for event in events for choice in event["choices"]), marks
+
+
+def labels(ours: Fleet) -> set[str]:
+    return {channel.lifecycle.identity.label for channel in ours.failover.groups.channels.values()}
+
+
+async def begin_completion(ours: Fleet, tokens: int) -> asyncio.Future[tuple[str, set[str]]]:
+    completion = asyncio.ensure_future(asyncio.wait_for(complete(ours, tokens), 20))
+    await eventually(lambda: any(job.tokens[5:] for job in ours.workers[0].jobs))
+    return completion
+
+
+@pytest.mark.parametrize(
+    ("poll_s", "steps"),
+    [pytest.param(60.0, 1, id="between two polls"), pytest.param(0.05, 2, id="polled", marks=pytest.mark.slow)],
+)
+async def test_completion_continues_marked_through_training_steps(fleet, monkeypatch, poll_s: float, steps) -> None:
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", poll_s)
+    async with fleet(2, {"weight_version": "v1"}, max_redirects=1) as ours:
+        completion = await begin_completion(ours, 300)
+        for step in range(steps):
+            source, target = ours.workers[step], ours.workers[1 - step]
+            await eventually(lambda source=source: any(job.tokens[5:] for job in source.jobs))
+            pause(target)
+            pause(source)
+            await eventually(lambda source=source, target=target: target.jobs and not source.jobs)
+            for worker in ours.workers:
+                worker.update_weights("m", f"v{step + 2}")
+            if poll_s < 1:
+                await eventually(lambda step=step: labels(ours) == {f"v{step + 2}"})
+            source.paused = target.paused = False
+        assert await completion == (Letters().decode(answer(PROMPT, 300)), {"unknown_weights"})
+
+
+async def test_completion_that_has_waited_in_a_pause_is_marked_because_an_update_needs_no_version(fleet) -> None:
+    async with fleet() as ours:
+        completion = await begin_completion(ours, 300)
+        for worker in ours.workers:
+            pause(worker)
+        await eventually(lambda: ours.tries == [1, 1] and ours.failover.groups.channel(1).may_be_paused)
+        ours.failover.retries.pass_on_aborts()
+        ours.workers[1].paused = False
+        assert await completion == (Letters().decode(answer(PROMPT, 300)), {"unknown_weights"})
+
+
+async def test_completion_leaves_the_only_paused_worker_unmarked(fleet) -> None:
+    async with fleet(2, {"weight_version": "v1"}) as ours:
+        completion = await begin_completion(ours, 300)
+        pause(ours.workers[0])
+        assert await completion == (Letters().decode(answer(PROMPT, 300)), set())
+
+
+async def test_completion_gets_no_token_of_an_update_that_follows_a_crash_and_no_pause(fleet, monkeypatch) -> None:
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 60.0)
+    async with fleet(2, {"weight_version": "v1"}) as ours:
+        completion = await begin_completion(ours, 300)
+        ours.workers[1].hangs = True
+        await ours.workers[0].die()
+        await eventually(lambda: ours.workers[1].jobs)
+        ours.workers[1].update_weights("m", "v2")
+        ours.workers[1].hangs = False
+        message, _ = await completion
+        assert "weights on which it began" in message
 
 
 @pytest.mark.parametrize("fault", [StandIn.die, pytest.param(StandIn.break_answers, marks=pytest.mark.slow)])

@@ -27,7 +27,7 @@ from sglang_kevlar.router.workers.http import JSON_HEADER, ServerConnection, mes
 from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError, PrefillRequest, Prompt
 from sglang_kevlar.router.workers.senders import is_document
 from sglang_kevlar.router.workers.server_info import ServerFacts
-from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel
+from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, NATIVE_PATH, WorkerChannel
 from sglang_kevlar.server import response_marks
 
 Exchange: TypeAlias = AbstractAsyncContextManager[tuple[int, ServerConnection]]
@@ -186,7 +186,7 @@ class WorkerClient:
             nonlocal outputs
             if not self._is_current():
                 raise ConnectionAbortedError("the attempt is fenced")
-            if outputs or not events.startswith(_OPENING_EVENTS) or events.count(b"\nevent: ") > 1:
+            if outputs or _has_output(events):
                 if not outputs:
                     if (version := _WEIGHT_VERSION.search(events)) is not None:
                         self._channel.check_label(self._rid, parsed(version[1]))
@@ -207,12 +207,21 @@ class WorkerClient:
                     if status != 200 or is_document(connection):
                         await self._channel.check_sender(path, status, content := await connection.read())
                         await self._refused(status, parsed(content))
+                    if path != NATIVE_PATH and self._channel.expects_label(self._rid):
+                        await self._check_polled_label(connection)
                     if await self.give_events(connection, path, take_if_current, lambda: outputs > 0):
                         connection.close()  # which aborts the request
                 return
             except ResendError:
                 if outputs:  # only a new resume knows what the client lacks now
                     raise
+
+    async def _check_polled_label(self, connection: ServerConnection) -> None:
+        """For a stream whose events have no weight version: hold its first output back, and ask the worker."""
+        channel = self._channel
+        with channel.partial_events.buffer() as partial:
+            await connection.peek(WholeEvents(self.event_end, _has_output, partial, channel.partial_events).feed)
+        channel.check_label(self._rid, await channel.poll_label())
 
     async def _refused(self, status: int, content: Any) -> NoReturn:
         await self.check_status(status, content)
@@ -291,6 +300,10 @@ class WorkerClient:
 
 def runs_model(method: bytes, path: str) -> bool:
     return method in (b"POST", b"PUT") and path not in _TOKENIZER_PATHS
+
+
+def _has_output(events: bytes) -> bool:
+    return not events.startswith(_OPENING_EVENTS) or events.count(b"\nevent: ") > 1
 
 
 def _streams_each_token(request: HttpRequest) -> bool:

@@ -59,6 +59,7 @@ class ServerConnection(asyncio.Protocol):
 
     # Each token reads this object, and separate attributes would cost it one more miss in the CPU's cache.
     __slots__ = (
+        "_arrived",
         "_began",
         "_buffered",
         "_consumer",
@@ -88,6 +89,8 @@ class ServerConnection(asyncio.Protocol):
         self.headers: list[tuple[bytes, bytes]] = []
         #: Chunks that arrived before `give` set a consumer.
         self._buffered: list[bytes] = []
+        #: Wakes `peek` when another one has.
+        self._arrived: asyncio.Future[None] | None = None
         #: Bytes received since the request, the end of the headers or the last chunk. The parser may hold them.
         self._pending_bytes = 0
         #: Whether the whole response has arrived.
@@ -132,6 +135,19 @@ class ServerConnection(asyncio.Protocol):
             return await self._ended
         finally:
             self._consumer, self.bypass = _ignore, None
+
+    async def peek(self, is_enough: Callable[[bytes], object]) -> None:
+        """Wait until a chunk ``is_enough``, or the response ends or breaks. All chunks are kept for `give`."""
+        seen = 0
+        while not (any(map(is_enough, self._buffered[seen:])) or self.is_complete or self._ended.done()):
+            seen = len(self._buffered)
+            self._arrived = asyncio.get_running_loop().create_future()
+            await asyncio.wait([self._arrived, self._ended], return_when=asyncio.FIRST_COMPLETED)
+
+    def _wake_peek(self) -> None:
+        if self._arrived is not None:
+            self._arrived.set_result(None)
+            self._arrived = None
 
     async def read(self) -> bytes:
         """The whole response body. Raises ConnectionError."""
@@ -204,6 +220,7 @@ class ServerConnection(asyncio.Protocol):
         self._pending_bytes = 0
         if self._consumer is None:
             self._buffered.append(chunk)
+            self._wake_peek()
         elif not self._ended.done():
             try:
                 result = self._consumer(chunk)
@@ -214,6 +231,7 @@ class ServerConnection(asyncio.Protocol):
                     self._ended.set_result(result)
 
     def on_message_complete(self) -> None:
+        self._wake_peek()
         if not self._began.done():  # an interim response, such as 103 Early Hints
             self.headers, self._has_no_length = [], True
             return

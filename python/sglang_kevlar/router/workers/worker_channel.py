@@ -294,14 +294,22 @@ class WorkerChannel(QueuedChannel):
         if sender is Sender.PROXY or (sender is Sender.UNCERTAIN and await self._is_replaced_by_proxy()):
             raise faults.FaultError(faults.of_proxy(status, self.http.url))
 
+    def expects_label(self, rid: str) -> bool:
+        return self.is_label_polled and bool(self._labels.get(rid))
+
+    async def poll_label(self) -> str:
+        """The worker's weight version, by a poll that begins now."""
+        await self.is_alive()
+        return self.lifecycle.identity.label
+
     def check_label(self, rid: str, version: object) -> None:
         """Raises FaultError if the first output of a resumed response has another weight version than it began with.
 
         No poll shows an update before it is done, and the request may have waited for that.
         """
-        expected = self._labels.get(rid)
-        if self.is_label_polled and expected and isinstance(version, str) and version != expected:
-            raise faults.FaultError(faults.broken(f"{self.http.url} now has weight version {version}, not {expected}"))
+        if self.expects_label(rid) and isinstance(version, str) and version != self._labels[rid]:
+            why = f"{self.http.url} now has weight version {version}, not {self._labels[rid]}"
+            raise faults.FaultError(Fault(FaultKind.UPDATED, 502, why))
 
     async def ask(
         self, path: str, body: Mapping[str, Any], headers: bytes, timeout_s: float | None = None
