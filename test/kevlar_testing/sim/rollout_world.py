@@ -135,7 +135,8 @@ class RolloutWorld(TracingWorld):
         return self.workers[group].model == self.current
 
     def _is_idle(self, group: int) -> bool:
-        return self.known[group].lifecycle.serves and not self.has_requests(group)
+        lifecycle = self.known[group].lifecycle
+        return lifecycle.serves and not lifecycle.suspicions and not self.has_requests(group)
 
     def has_requests(self, group: int) -> bool:
         return bool(self.actor.journal.running_on(group, self.known[group].epoch))
