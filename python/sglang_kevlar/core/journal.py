@@ -306,7 +306,7 @@ class Journal:
 
     def span_update(self, entry: Entry, weights: WeightsName, keeps_kv: bool) -> None:
         """The request continues on the ``weights`` of an update. ``keeps_kv``: its group does not recompute its KV."""
-        has_begun = entry.started or bool(entry.delivered)
+        has_begun = (entry.started and entry.attempt is not None) or bool(entry.delivered)
         entry.has_older_kv |= has_begun and keeps_kv and weights != entry.weights
         entry.spans_update |= has_begun
         entry.weights = weights
@@ -425,3 +425,5 @@ class Journal:
         if entry.attempt is not None:
             del self._by_wire[entry.attempt.wire_rid]
             entry.attempt = None
+            if not entry.delivered:  # nothing of it is left, so it may begin on any weights
+                entry.spans_update = entry.has_older_kv = False

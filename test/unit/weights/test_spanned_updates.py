@@ -8,6 +8,7 @@ import pytest
 
 from kevlar_testing.fakes.actor_world import World, play
 from sglang_kevlar.core.version_spans import spans_of, with_version
+from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.weights.spanned_updates import SpannedUpdateHooks, span_update
 from sglang_kevlar.worker.messages import StartedReqOutput
@@ -68,6 +69,29 @@ def test_it_does_not_resume_on_a_group_that_has_found_other_files() -> None:
         w.lose(0)
         await asyncio.sleep(1)
         assert not w.requests(1)
+
+    play(script)
+
+
+@pytest.mark.parametrize("crashes_first", [False, True])
+def test_request_without_a_token_runs_on_other_files_while_a_stream_waits(crashes_first: bool) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("stream"), w.submit("started")
+        await w.output(0, (w.wire("stream"), [5], "x", None))
+        w.actor.groups.channels[0].put(StartedReqOutput(rid=w.wire("started"), recomputed_tokens=0))
+        await asyncio.sleep(0.01)
+        if crashes_first:
+            w.lose(0)
+            await asyncio.sleep(1)
+        span_update(w.actor.dispatcher, NEW, keeps_kv=False)
+        w.actor.journal.weights = NEW
+        w.lose(0)
+        await asyncio.sleep(1)
+        w.actor.groups.named_weights = lambda found: WeightsIdentity(NEW, "2", "the update's files")
+        await w.ready(1, weights_id="other files")
+        assert w.attempt("started").group == 1
+        assert w.actor.journal.get("stream").attempt is None
 
     play(script)
 
