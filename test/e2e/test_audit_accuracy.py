@@ -123,7 +123,8 @@ def test_subtle_corruption_of_smollm2_is_found_within_three_audits(tmp_path: Pat
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
 def test_router_identifies_the_smollm2_worker_with_a_zeroed_weight_matrix_among_three(tmp_path: Path) -> None:
-    one_of_three_workers_is_named(smollm2(), MATRIX, "bfloat16", tmp_path, "relay")
+    # The router acts only on more than 1 nat. This matrix makes about 9, and `MATRIX` 0.6.
+    one_of_three_workers_is_named(smollm2(), "layers.0.mlp.down_proj.weight", "bfloat16", tmp_path, "relay")
 
 
 # ---- no false alarm

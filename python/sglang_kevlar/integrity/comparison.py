@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from sglang_kevlar.core import clock
@@ -128,7 +128,9 @@ class WorkerComparison:
                 raise InconclusiveError("its weights were updated during the audit")
             return answer.scores
 
-        return await known_answer.check(ask_again, reference, self._level)
+        verdict = await known_answer.check(ask_again, reference, self._level)
+        # The minority may have another type of GPU, and no calibration measures how differently that rounds.
+        return replace(verdict, is_uncertain=verdict.is_corrupt and self._level.may_be_rounding(verdict.difference))
 
     def _conclude(self, worker: int, epoch: int, verdict: Verdict, began: float) -> Json:
         if verdict.is_corrupt:

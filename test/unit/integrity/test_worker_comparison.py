@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -17,6 +18,7 @@ from sglang_kevlar.integrity.kv_audit import Verdict
 from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.integrity.report import MAX_FINDINGS, Finding, IntegrityReport
 from sglang_kevlar.integrity.standing import FAILURES_TO_LEAVE, PASSES_TO_RETURN
+from sglang_kevlar.integrity.wrong_answers import POLL_INTERVAL_S
 from sglang_kevlar.observability.metrics import NoMetrics
 
 pytestmark = pytest.mark.gate
@@ -60,7 +62,7 @@ class Fleet:
 
 @pytest.mark.io
 async def test_a_wrong_worker_is_marked_then_leaves_service_and_returns_when_it_passes():
-    async with Fleet((0.5, "a"), (0, "a"), (0.01, "a")).running() as fleet:
+    async with Fleet((1.5, "a"), (0, "a"), (0.01, "a")).running() as fleet:
         assert await fleet.results() == ["corrupt", "healthy", "healthy"]
         assert await fleet.chats() == {0: True, 1: False, 2: False}
         for _ in range(FAILURES_TO_LEAVE - 1):
@@ -73,6 +75,19 @@ async def test_a_wrong_worker_is_marked_then_leaves_service_and_returns_when_it_
             assert await fleet.results() == ["healthy"] * 3
         await eventually(lambda: fleet.states() == [(0, "repaired")])
         assert await fleet.chats() == {0: False, 1: False, 2: False}
+
+
+@pytest.mark.io
+async def test_a_worker_that_may_only_round_differently_is_reported_and_serves_unmarked():
+    async with Fleet((0.5, "a"), (0, "a"), (0.01, "a")).running() as fleet:
+        for _ in range(FAILURES_TO_LEAVE + 1):
+            await fleet.results()
+        await asyncio.sleep(2 * POLL_INTERVAL_S)
+        assert await fleet.chats() == {0: False, 1: False, 2: False} and fleet.states() == [(0, "reported")]
+
+        fleet.workers[0] = 1.5, "a"
+        await fleet.results()
+        assert await fleet.chats() == {0: True, 1: False, 2: False}
 
 
 @pytest.mark.io
