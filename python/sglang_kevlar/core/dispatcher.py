@@ -412,6 +412,7 @@ class Dispatcher(Generic[RequestT]):
             self._drop_output(self.in_flight[request.entry.rid])
             self._hold_accepted(self.in_flight[request.entry.rid])
         self._refuse_in_portions(self.waiting.take_streams_without_weights())
+        self._refuse_in_portions(self.waiting.take_without_version())
         self.pump()
         self._apply_waiting_timeout()
         if not self._pumping:

@@ -36,7 +36,8 @@ class Eligibility:
 
     def is_served(self, request: InFlight) -> bool:
         """Whether a serving or a borrowed group has the weights for this request, and fits it."""
-        if self.groups.limits.steps or request.delivered_tokens or self.adapter_holders(request):
+        needs_certain_weights = request.delivered_tokens or request.constraint is not None
+        if self.groups.limits.steps or needs_certain_weights or self.adapter_holders(request):
             return bool(self._fitting(request))
         return self.groups.router.any_serves(self.weights_for(request.entry)) or bool(self.borrowable(request))
 
@@ -57,7 +58,7 @@ class Eligibility:
         loads = {group: load for group, load in loads.items() if load.lifecycle.weights == weights}
         # A smaller group than the own one might end the response early.
         context_tokens = min(self._context_need(request).preferred, groups.limits.present.max_req_input_len)
-        return with_context(context_tokens, _continuing(request, loads))
+        return with_context(context_tokens, _with_its_weights(request, loads))
 
     def weights_for(self, entry: Entry) -> WeightsName:
         """The name of the weights that a group must have to run this request."""
@@ -75,8 +76,23 @@ class Eligibility:
         """
         needed = request.identity
         has_weights = any(_may_continue(request, needed, each.lifecycle) for each in self.groups.channels.values())
+        return has_weights or self._is_any_due_back()
+
+    def lacks_version(self, request: InFlight) -> bool:
+        """Whether groups serve, but the request's constraint accepts none of them."""
+        if request.constraint is None:
+            return False
+        serving = self.groups.router.with_weights(self.weights_for(request.entry))
+        return bool(serving) and not any(_is_accepted(request, load.lifecycle) for load in serving.values())
+
+    def may_get_version(self, request: InFlight) -> bool:
+        """Whether a group that the request's constraint accepts is only suspect, or one is due back."""
+        suspects = (each.lifecycle for each in self.groups.channels.values() if each.lifecycle.suspicions)
+        return any(_may_serve(each) and _is_accepted(request, each) for each in suspects) or self._is_any_due_back()
+
+    def _is_any_due_back(self) -> bool:
         away = (each.lifecycle for each in self.groups.worker_groups.all_known() if each.is_supervised)
-        return has_weights or any(not each.is_cordoned and not each.is_up_to_date for each in away)
+        return any(not each.is_cordoned and not each.is_up_to_date for each in away)
 
     def must_start_again(self, request: InFlight) -> bool:
         """Whether a request that is on no group has tokens of weights that are gone, of which its client has none."""
@@ -111,7 +127,7 @@ class Eligibility:
         if borrowable := self.borrowable(request):
             return borrowable
         limits = self.groups.limits
-        loads = _continuing(request, self.groups.router.with_weights(self.weights_for(request.entry)))
+        loads = _with_its_weights(request, self.groups.router.with_weights(self.weights_for(request.entry)))
         if holders := self.adapter_holders(request):
             loads = {group: load for group, load in loads.items() if group in holders}
         if limits.steps:
@@ -147,7 +163,7 @@ class Eligibility:
         its context or all that its group does."""
         if len(request.refused_by) >= MAX_REFUSALS:
             return {}
-        loads = self._without_closed(_with_weights_of_call(request, _continuing(request, loads)))
+        loads = self._without_closed(_with_weights_of_call(request, _with_its_weights(request, loads)))
         if request.refused_by:
             loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
         adapter = request.adapter
@@ -180,7 +196,7 @@ class Eligibility:
         needed = request.needed_weights
         has_weights = has_name and (needed is None or _may_continue(request, needed, origin))
         is_sound = origin.is_up_to_date and not origin.is_updating_weights and "audit" not in origin.known.drains
-        return origin if has_weights and is_sound else None
+        return origin if has_weights and is_sound and _is_accepted(request, origin) else None
 
     def _channel_of(self, request: InFlight) -> Channel:
         return self.groups.channel(request.attempt.group)
@@ -206,7 +222,18 @@ def _may_switch_weights(request: InFlight) -> bool:
 
 def _is_unbound(request: InFlight) -> bool:
     call = request.call
-    return call is None or (call.requests == [request.entry.rid] and not call.has_constraint)
+    return call is None or (call.requests == [request.entry.rid] and call.constraint is None)
+
+
+def _is_accepted(request: InFlight, group: GroupLifecycle) -> bool:
+    return request.constraint is None or request.constraint.accepts(group)
+
+
+def _with_its_weights(request: InFlight, loads: Loads) -> Loads:
+    """Those of ``loads`` that the request's constraint accepts, and on which its response may continue."""
+    if (constraint := request.constraint) is not None:
+        loads = {group: load for group, load in loads.items() if constraint.accepts(load.lifecycle)}
+    return _continuing(request, loads)
 
 
 def _continuing(request: InFlight, loads: Loads) -> Loads:
@@ -226,13 +253,8 @@ def _may_continue(request: InFlight, needed: WeightsIdentity, target: GroupLifec
 
 
 def _with_weights_of_call(request: InFlight, loads: Loads) -> Loads:
-    """Those of ``loads`` that keep a batch, or the choices of n > 1, on one set of weights, and whose label a version
-    constraint accepts."""
+    """Those of ``loads`` that keep a batch, or the choices of n > 1, on one set of weights."""
     call = request.call
-    if call is None or request.delivered_tokens:
-        return loads
-    if call.has_constraint:
-        loads = {group: load for group, load in loads.items() if not load.lifecycle.has_replaced_weights} or loads
-    if call.identity is None or len(call.requests) < 2:
+    if call is None or request.delivered_tokens or call.identity is None or len(call.requests) < 2:
         return loads
     return {group: load for group, load in loads.items() if not call.identity.differs_from(load.lifecycle.identity)}

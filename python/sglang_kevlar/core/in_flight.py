@@ -34,6 +34,12 @@ class Outcome(Protocol):
         """Record a failure. Returns whether it is the first; the caller then aborts the other sub-requests."""
 
 
+class WeightsConstraint(Hashable, Protocol):
+    """The weights that a client has asked for. Equal constraints accept the same groups."""
+
+    def accepts(self, group: GroupLifecycle) -> bool: ...
+
+
 @dataclass(slots=True, eq=False)
 class Call:
     """One API call. A batch, or n > 1, has several requests, and all of them run on the same weights."""
@@ -42,8 +48,8 @@ class Call:
     weights: WeightsName | None = None
     #: those of the group that got its first request; a router may have workers of one name with different weights
     identity: WeightsIdentity | None = None
-    #: whether the client has asked for certain weights, so that a queued request must not switch to newer ones
-    has_constraint: bool = False
+    #: If there is one, only the groups that it accepts get its requests, and no queued one switches to newer weights.
+    constraint: WeightsConstraint | None = None
     #: whether any of its requests was dispatched
     begun: bool = False
     #: whether the client has got any output; all requests of the call were submitted before that
@@ -185,6 +191,10 @@ class InFlight(ABC):
     def needed_weights(self) -> WeightsIdentity | None:
         """The weights on which the response must continue; None if it has not begun, or `Entry.spans_update`."""
         return self.identity if self.delivered_tokens and not self.entry.spans_update else None
+
+    @property
+    def constraint(self) -> WeightsConstraint | None:
+        return None if self.call is None else self.call.constraint
 
     @property
     def may_start_again(self) -> bool:

@@ -26,6 +26,7 @@ WEIGHTS_GONE = (
     "no worker group serves the weights on which it began: the others have another version, or their files were "
     "replaced"
 )
+VERSION_GONE = "no worker group serves the weight_version that it asks for any more; retry later"
 
 
 class WaitReason(StrEnum):
@@ -117,7 +118,7 @@ class WaitingRequests:
         entry = request.entry
         size_class, lenders = self._eligibility.size_class(request), self._groups.borrowing.queue_key(request)
         holders = self._eligibility.adapter_holders(request)
-        weights = entry.weights, request.needed_weights, "outdated_weights" in entry.marks
+        weights = entry.weights, request.needed_weights, request.constraint, "outdated_weights" in entry.marks
         may_start_again = bool(entry.delivered) and request.may_start_again
         return weights, may_start_again, size_class, lenders, holders, self._trials.standing(rid)
 
@@ -189,7 +190,8 @@ class WaitingRequests:
         if not router.any_serves():
             return WaitReason.NO_REPLICA
         has_name = router.any_serves(self._eligibility.weights_for(request.entry))
-        has_weights = has_name and not self._eligibility.lacks_weights(request)
+        is_unmatched = self._eligibility.lacks_weights(request) or self._eligibility.lacks_version(request)
+        has_weights = has_name and not is_unmatched
         holders = self._eligibility.adapter_holders(request)
         lacks_adapter = bool(holders) and holders.isdisjoint(router.groups)
         return WaitReason.CONTEXT if has_weights and not lacks_adapter else WaitReason.WEIGHTS
@@ -280,3 +282,15 @@ class WaitingRequests:
         while (held := self.queue.first(is_hopeless)) is not None:
             self.remove(held.rid)
             yield self._in_flight[held.rid], Failure(500, f"request {held.rid}: {WEIGHTS_GONE}", "weights")
+
+    def take_without_version(self) -> Iterator[tuple[InFlight, Failure]]:
+        """Remove the requests whose constraint has accepted a group on their arrival, and accepts none any more."""
+
+        def is_hopeless(rid: str) -> bool:
+            request = self._in_flight[rid]
+            return self._eligibility.lacks_version(request) and not self._eligibility.may_get_version(request)
+
+        while (held := self.queue.first(is_hopeless)) is not None:
+            self.remove(held.rid)
+            failure = Failure(409, f"request {held.rid}: {VERSION_GONE}", "weights", RETRY_AFTER_S)
+            yield self._in_flight[held.rid], failure

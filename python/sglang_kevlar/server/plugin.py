@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from sglang_kevlar.core.in_flight import WeightsConstraint
 
 if TYPE_CHECKING:
     from fastapi import FastAPI, Request
@@ -30,8 +32,11 @@ if TYPE_CHECKING:
     from sglang_kevlar.server.midstream_errors import RelayedResponses
 
 T = TypeVar("T")
-#: Is given each output of a call before its endpoint is. Raises InvalidRequestError to abort the call.
-OutputCheck: TypeAlias = Callable[[Any], None]
+
+
+class CallConstraint(WeightsConstraint, Protocol):
+    def check(self, output: Any) -> None:
+        """Is given each output of a call before its endpoint is. Raises InvalidRequestError to abort the call."""
 
 
 @dataclass(frozen=True)
@@ -181,8 +186,8 @@ class ServerPlugin:
     def check_call(self, obj: Any) -> None:
         """Raise to refuse a call before anything is done for it. The request is then relayed to no worker either."""
 
-    async def admit_call(self, request: Request | None) -> OutputCheck | None:
-        """Wait until a valid call may begin, or raise. A call with an `OutputCheck` does not use the fast path."""
+    async def admit_call(self, request: Request | None) -> CallConstraint | None:
+        """Wait until a valid call may begin, or raise. A call with a constraint does not use the fast path."""
         return None
 
     def is_immediate_refusal(self, finish_reason: dict[str, Any]) -> bool:

@@ -76,7 +76,7 @@ from sglang_kevlar.server.middleware import fail_unstarted_responses
 from sglang_kevlar.server.outcome import RequestOutcome, outcome_of
 from sglang_kevlar.server.output_event import OutputEvent
 from sglang_kevlar.server.output_mixin import OutputMixin
-from sglang_kevlar.server.plugin import Frontend, OutputCheck, Rollout, ServerPlugin, first_result, overriding
+from sglang_kevlar.server.plugin import CallConstraint, Frontend, Rollout, ServerPlugin, first_result, overriding
 from sglang_kevlar.server.present_limits import LengthChecks
 from sglang_kevlar.server.request_validation import check_call, check_embeddings, check_generates, check_vocabulary
 from sglang_kevlar.server.saved_drains import SavedDrains
@@ -280,23 +280,22 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             if outcome.end_with_client is not None:
                 outcome.end_with_client()
             request.is_disconnected = _never_disconnected  # type: ignore[method-assign]
-        checks = []
+        constraint = None
         for plugin in self._call_gates:
-            if (check := await plugin.admit_call(request)) is not None:
-                checks.append(check)
+            constraint = await plugin.admit_call(request) or constraint
         if outcome is not None and outcome.kept is not None:
             outcome.kept.name(obj)
         call = self.calls.begins(obj.rid)
-        call.has_constraint = bool(checks)
+        call.constraint = constraint
         _current_call.set(call)
-        stream = self._watched(super().generate_request(obj, request), obj, outcome, has_checks=bool(checks))
+        stream = self._watched(super().generate_request(obj, request), obj, outcome, has_checks=constraint is not None)
         if outcome is None or outcome.kept is None:
             self._generating[id(call)] = None if obj.background else outcome
         try:
             async for output in stream:
                 call.has_output = True
-                if checks:
-                    self._check_output(checks, output, outcome)
+                if constraint is not None:
+                    self._check_output(constraint, output, outcome)
                 yield output
         except BAD_VALUE_ERRORS as error:
             if call.weights is not None:
@@ -334,10 +333,9 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         repeats, journal = not self.incremental_streaming_output, self.failover.journal
         return outcome.fast_path.watch(stream, repeats, lambda: synced_state(obj, self.rid_to_state, journal))
 
-    def _check_output(self, checks: Iterable[OutputCheck], output: Any, outcome: RequestOutcome | None) -> None:
+    def _check_output(self, constraint: CallConstraint, output: Any, outcome: RequestOutcome | None) -> None:
         try:
-            for check in checks:
-                check(output)
+            constraint.check(output)
         except InvalidRequestError:
             for rid in [] if outcome is None else list(outcome.rids):
                 self.failover.abort(AbortReq(rid=rid))

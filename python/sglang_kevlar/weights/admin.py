@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext
 
 from fastapi import HTTPException
 from sglang.srt.managers.io_struct import (
@@ -15,6 +16,7 @@ from sglang.srt.managers.tokenizer_manager import TokenizerManager
 from sglang.srt.runtime_context import get_lora
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.server.plugin import Frontend
 from sglang_kevlar.upstream import hub, model_files
@@ -55,14 +57,24 @@ class WeightsAdmin:
         #: the label of the weights for new requests, and the one that clients see (`_follow_groups`)
         self._label: str = self.manager.config_value("weight_version")
         self._shown_label = self._label
+        #: those of the external workers that have served last
+        self._last_labels: set[str] = set()
         self._failover.hooks.append(_GroupChanges(self._follow_groups))
-        self.policy_versions = PolicyVersions(self._label, paths.versions, paths.frontend == 0, args.hold_queue)
+        self.policy_versions = PolicyVersions(self._label, paths.versions, paths.frontend == 0, args.hold_queue, self)
         #: held during an update that the frontend begins and ends on behalf of a trainer (`weights.control_calls`)
         self.implicit_update_lock = asyncio.Lock()
         #: None if this is the only frontend of its launch
         self.others: WeightFrontends | None = None
         self.rolling: RollingState = self._rolling_weights()
         control.on_rollback = self._on_rollback
+        control.suspend_update_lock = self._suspend_update_locks
+
+    @asynccontextmanager
+    async def _suspend_update_locks(self) -> AsyncIterator[None]:
+        """Let all frontends serve. Afterwards the followers hold requests first, as when the update began."""
+        followers = nullcontext() if self.others is None else self.others.followers_released("weight update")
+        async with self.manager.model_update_lock.suspended(), followers:
+            yield
 
     def _on_rollback(self) -> None:
         self.name_weights()
@@ -130,8 +142,21 @@ class WeightsAdmin:
             self._label = weight_version
             self._show(self._replaced_label() or weight_version)
 
+    def label_of(self, group: GroupLifecycle) -> str:
+        return group.identity.label or self.rolling.version_of(group.weights) or self._label
+
+    def labels_for_new_requests(self) -> set[str]:
+        """Those of the serving groups. While none serves, the last ones, so that requests are held as without a
+        constraint."""
+        if serving := self._failover.groups.router.with_weights(self._failover.journal.weights):
+            return {self.label_of(load.lifecycle) for load in serving.values()}
+        return {self._shown_label, *self._last_labels}
+
     def _follow_groups(self) -> None:
         """A group's label may have changed. While no group serves, clients see the last label."""
+        if serving := self._failover.groups.router.groups.values():
+            unsupervised = (load.lifecycle for load in serving if not load.lifecycle.known.is_supervised)
+            self._last_labels = {each.identity.label for each in unsupervised} - {""}
         label = self._replaced_label() or self._label
         if label != self._shown_label and self.count_up_to_date():
             self._show(label)

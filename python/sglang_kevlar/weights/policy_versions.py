@@ -95,9 +95,9 @@ class PublishedVersions:
             return True
         if is_derived(version):
             return False  # no trainer has published it, so it may be older or newer
-        if least in self.order:
-            return version in self.order and self.order.index(version) > self.order.index(least)
-        # The minimum version was never served here: it is yet to come, or was skipped for a newer one.
+        if least in self.order and version in self.order:
+            return self.order.index(version) > self.order.index(least)
+        # One of them was not published here: it is yet to come, was skipped, or is that of an external worker.
         return _is_number(version) and _is_number(least) and int(version) > int(least)
 
 

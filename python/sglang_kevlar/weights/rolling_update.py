@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fastapi import HTTPException
@@ -57,6 +58,9 @@ class WeightFrontends(OtherFrontends, Protocol):
 
     async def change(self, name: str, request: Any, do: Callable[[], Awaitable[Any]]) -> Any:
         """Run the tokenizer manager's method ``name``, which is ``do`` in this process, in the first frontend."""
+
+    def followers_released(self, name: str) -> AbstractAsyncContextManager[None]:
+        """Let the other frontends serve while the `change` in progress waits for a group's restart."""
 
     async def call_others(self, name: str, *arguments: Any) -> dict[int, Any]:
         """Call a method in all other frontends."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from functools import partial
 from typing import Any
 
 from fastapi import FastAPI, Request
@@ -16,7 +15,7 @@ from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.control_requests import ControlRequests, FlushStoredKv
 from sglang_kevlar.server.failover import MakeHooks, SglangFailover
-from sglang_kevlar.server.plugin import Frontend, OutputCheck, Rollout, ServerPlugin, Service
+from sglang_kevlar.server.plugin import CallConstraint, Frontend, Rollout, ServerPlugin, Service
 from sglang_kevlar.weights import control_calls, control_guards, trainer_routes
 from sglang_kevlar.weights.admin import WeightsAdmin
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests
@@ -25,6 +24,7 @@ from sglang_kevlar.weights.published import PublishedWeights
 from sglang_kevlar.weights.spanned_updates import SpannedUpdateHooks
 from sglang_kevlar.weights.update_lock import UpdateLock
 from sglang_kevlar.weights.update_log import UpdateLog
+from sglang_kevlar.weights.version_gate import AdmittedCall
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +71,6 @@ class WeightsPlugin(ServerPlugin):
         manager.model_update_lock = UpdateLock(
             frontend.current_call, in_flight, self._control.weights_are_lost, lambda: self._changes.paused
         )
-        self._control.suspend_update_lock = manager.model_update_lock.suspended
         self.admin = WeightsAdmin(self._plan, self._paths, frontend, self._control, self._changes)
         control_calls.install(manager, self.admin)
 
@@ -96,10 +95,10 @@ class WeightsPlugin(ServerPlugin):
     def check_call(self, obj: Any) -> None:
         control_guards.refuse_while_released(self._changes)
 
-    async def admit_call(self, request: Request | None) -> OutputCheck | None:
+    async def admit_call(self, request: Request | None) -> CallConstraint | None:
         versions = self.admin.policy_versions
         constraint = await versions.admit(request)
-        return None if constraint is None or request is None else partial(versions.check, constraint, request=request)
+        return None if constraint is None or request is None else AdmittedCall(versions, constraint, request)
 
     def status(self) -> dict[str, Any]:
         published = None if self._published is None else self._published.status()

@@ -6,14 +6,17 @@ import asyncio
 import contextlib
 import json
 import logging
+from collections.abc import Collection
+from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 import fastapi
 
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import Failure, InvalidRequestError
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.weights.policy_versions import PublishedVersions, VersionConstraint, parse_constraint
 
@@ -23,7 +26,7 @@ logger = logging.getLogger(__name__)
 FIELD = "weight_version"
 #: the Retry-After value for a refused client
 RETRY_AFTER_S = 1
-#: how often to check whether a waiting client has disconnected
+#: how often to check whether a waiting client has disconnected, or the groups' labels have changed
 _DISCONNECT_POLL_INTERVAL_S = 1.0
 
 
@@ -31,10 +34,20 @@ class VersionChangedError(InvalidRequestError):
     """A response contains tokens of a weight version that its request excludes."""
 
 
+class GroupLabels(Protocol):
+    def label_of(self, group: GroupLifecycle) -> str:
+        """The weight version that the group's responses report."""
+
+    def labels_for_new_requests(self) -> Collection[str]:
+        """Never empty."""
+
+
 class PolicyVersions:
-    def __init__(self, first: str, file: str, writes: bool, max_waiting: int) -> None:
+    def __init__(self, first: str, file: str, writes: bool, max_waiting: int, groups: GroupLabels) -> None:
         """``first``: the initial version. ``file``: persists the order of the versions for the next frontend, if this
-        frontend ``writes`` it. ``max_waiting``: how many requests may wait for a version."""
+        frontend ``writes`` it. ``max_waiting``: how many requests may wait for a version. ``groups``: says which
+        versions serve."""
+        self._groups = groups
         self._versions = PublishedVersions([first])
         self._file = file
         self._writes = writes
@@ -66,9 +79,15 @@ class PolicyVersions:
             constraint = parse_constraint(body[FIELD])
         except ValueError as error:
             self._refuse(request, Failure(HTTPStatus.BAD_REQUEST, str(error), "invalid"))
-        if constraint is not None and not self._versions.grants(constraint):
+        if constraint is not None and not self._is_served(constraint):
             await self._wait(constraint, request)
         return constraint
+
+    def _is_served(self, constraint: VersionConstraint) -> bool:
+        return any(self._versions.grants(constraint, label) for label in self._groups.labels_for_new_requests())
+
+    def accepts(self, constraint: VersionConstraint, group: GroupLifecycle) -> bool:
+        return self._versions.grants(constraint, self._groups.label_of(group))
 
     async def _wait(self, constraint: VersionConstraint, request: fastapi.Request) -> None:
         if constraint.wait and self._waiting >= self._max_waiting:
@@ -77,10 +96,11 @@ class PolicyVersions:
         until = clock.monotonic() + constraint.wait
         self._waiting += 1
         try:
-            while not self._versions.grants(constraint):
+            while not self._is_served(constraint):
                 left = until - clock.monotonic()
                 if left <= 0 or await request.is_disconnected():
-                    self._refuse(request, self._not_ready(constraint, self._versions.now))
+                    served = " or ".join(sorted(self._groups.labels_for_new_requests()))
+                    self._refuse(request, self._not_ready(constraint, served))
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(min(left, _DISCONNECT_POLL_INTERVAL_S)):
                         await self._changed.wait()
@@ -115,3 +135,18 @@ class PolicyVersions:
         if (outcome := outcome_of(request)) is not None:
             outcome.fail(failure)
         raise InvalidRequestError(failure.message)
+
+
+@dataclass(frozen=True)
+class AdmittedCall:
+    """The `CallConstraint` of a call that has passed the gate."""
+
+    versions: PolicyVersions
+    constraint: VersionConstraint
+    request: fastapi.Request = field(compare=False)
+
+    def accepts(self, group: GroupLifecycle) -> bool:
+        return self.versions.accepts(self.constraint, group)
+
+    def check(self, output: Any) -> None:
+        self.versions.check(self.constraint, output, self.request)

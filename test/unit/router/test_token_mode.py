@@ -217,6 +217,7 @@ async def test_workers_of_another_release_get_the_requests_that_relay_mode_resum
         assert await mode("/generate", stream=True) == "relay"
         assert await mode("/v1/responses", stream=True, tools=[{"type": "function", "name": "f"}]) == "token"
         assert await mode("/generate", {"idempotency-key": "k"}) == "token"
+        assert await mode("/generate", weight_version={"min_version": 7}) == "token"
         assert ours.side.status(ours.relay.modes)["mode"]["default"] == "relay"
 
 

@@ -41,6 +41,7 @@ from sglang_kevlar.streams.shared_port.frontends import SharedPortFrontends
 from sglang_kevlar.streams.shared_port.output_demux import parts_of
 from sglang_kevlar.streams.shared_port.poison import FileTrialLock
 from sglang_kevlar.upstream.adapter import outputs_api, scheduler_api
+from sglang_kevlar.weights.admin import WeightsAdmin
 from sglang_kevlar.weights.update_log import UpdateLog
 
 
@@ -304,6 +305,50 @@ async def test_a_stalled_frontend_does_not_make_others_hold_their_requests() -> 
 
     with tempfile.TemporaryDirectory() as directory:
         await main(directory)
+
+
+@pytest.mark.parametrize("caller_leaves", [False, True])
+@pytest.mark.io
+async def test_followers_serve_while_an_update_waits_for_a_restart(caller_leaves: bool) -> None:
+    #: for each hold in force, whether it has aborted requests
+    holding: list[bool] = []
+    is_waiting, is_back = asyncio.Event(), asyncio.Event()
+
+    @asynccontextmanager
+    async def hold(abort: bool) -> AsyncIterator[None]:
+        holding.append(abort)
+        yield
+        holding.pop()
+
+    async def attempts() -> list[bool]:
+        assert holding == [True]
+        async with WeightsAdmin._suspend_update_locks(admin):
+            is_waiting.set()
+            await is_back.wait()
+        return holding.copy()
+
+    with tempfile.TemporaryDirectory() as directory:
+        admin: Any = MagicMock(others=frontends_of(Paths(directory), 2))
+        follower = CallServer(Paths(directory, 1).calls, {"ping": lambda: None, "hold": hold}.__getitem__)
+        await follower.start()
+        update: asyncio.Future[Any] = asyncio.Future()
+
+        def do() -> Any:
+            update.set_result(asyncio.create_task(attempts()))
+            return asyncio.shield(update.result())
+
+        request = UpdateWeightFromDiskReqInput(model_path="m", abort_all_requests=True)
+        caller = asyncio.create_task(admin.others.change("update_weights_from_disk", request, do))
+        await is_waiting.wait()
+        assert holding == []
+        if caller_leaves:
+            caller.cancel()
+            await asyncio.wait([caller])
+        is_back.set()
+        assert await update.result() == ([] if caller_leaves else [False])
+        await asyncio.wait([caller])
+        assert holding == []
+        follower.close()
 
 
 @pytest.mark.parametrize(("path", "status"), [("/abort_request", 200), ("/ready", 503)])

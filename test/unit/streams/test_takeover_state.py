@@ -27,9 +27,9 @@ NOT_CARRIED = {
         Entry: rid prompt_tokens max_new_tokens weights non_resumable_reason bound_to
         SglangRequest: entry outcome call max_new_tokens priority ignores_eos is_probe has_stop_strings is_streamed
         SglangRequest: message attribution_line fast_path _blocks
-        RequestOutcome: headers has_unchecked_grammar is_unsafe submitted rids media body_bytes kept fast_path
+        RequestOutcome: path headers has_unchecked_grammar is_unsafe submitted rids media body_bytes kept fast_path
         RequestOutcome: end_with_client on_dispatch in_fleet is_retried_by_router
-        Call: weights has_constraint names tokenizes requests adapters
+        Call: weights constraint names tokenizes requests adapters
     """,
     "the replay of the recorded outputs and of the recorded end rebuilds it": """
         Entry: delivered
@@ -58,6 +58,9 @@ NOT_CARRIED = {
         SglangRequest: abort_requested
         RequestOutcome: left
         Call: aborted all_aborted
+    """,
+    "the next output of a group sets it again": """
+        SglangRequest: reasoning_tokens
     """,
     "only relayed requests have it, which are never taken over": """
         Entry: has_begun

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import fastapi
@@ -84,7 +85,10 @@ def asking(**wish: Any) -> tuple[Any, RequestOutcome]:
 
 
 def versions_in(path: Path, max_waiting: int = 5) -> PolicyVersions:
-    return PolicyVersions("default", str(path / "versions.json"), True, max_waiting)
+    """Of a server whose groups have the version that was published last."""
+    groups: Any = SimpleNamespace(labels_for_new_requests=lambda: [versions._versions.now])
+    versions = PolicyVersions("default", str(path / "versions.json"), True, max_waiting, groups)
+    return versions
 
 
 async def test_a_request_waits_for_its_version(tmp_path: Path) -> None:
@@ -102,7 +106,7 @@ async def test_a_request_waits_for_its_version(tmp_path: Path) -> None:
 
 def test_version_is_published_even_when_the_disk_is_full(tmp_path: Path) -> None:
     """An error in the middle of an update would crash the frontend, and with it all streams."""
-    versions = PolicyVersions("default", str(tmp_path / "gone" / "versions.json"), True, 5)
+    versions = versions_in(tmp_path / "gone")
     versions.publish("1")
     assert versions._versions.now == "1"
 

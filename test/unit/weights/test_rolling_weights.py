@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -56,7 +57,7 @@ def test_requests_queued_for_the_old_version_move_to_the_new_one_unless_they_hav
         driver.start(Update(), "v1", 600.0)  # type: ignore[arg-type]
         await asyncio.sleep(0.5)
         ask(w, "of a batch", 300, call=Call(requests=["of a batch", "its sibling"]))
-        ask(w, "exact version", 300, call=Call(requests=["exact version"], has_constraint=True))
+        ask(w, "exact version", 300, call=Call(requests=["exact version"], constraint=MagicMock()))
         calls = [Call(requests=[f"queued{i}"]) for i in range(2)]
         for call in calls:
             ask(w, call.requests[0], 300, call=call)

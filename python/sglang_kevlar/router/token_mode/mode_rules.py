@@ -86,10 +86,11 @@ def is_better_relayed(request: HttpRequest, facts: ServerFacts, settings: Resume
     """Whether a request to a worker of another release is relayed, which gives its client that release's API.
 
     The request stays in token mode if relay mode might not serve or resume it, or if it needs the router's own state: a
-    resumable stream or a stored response.
+    resumable stream, a stored response, or the workers' weight versions.
     """
     needs_state = request.fields.get("previous_response_id") or request.path.startswith("/v1/responses/")
-    if needs_state or any(name == b"idempotency-key" for name, _ in request.headers):
+    has_constraint = request.fields.get("weight_version") is not None
+    if needs_state or has_constraint or any(name == b"idempotency-key" for name, _ in request.headers):
         return False
     if facts.worker_type and pd_requests.why_refused(request.fields) is not None:
         return False

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 from fastapi import HTTPException
@@ -67,6 +67,8 @@ class SharedPortFrontends:
         # Unnamed, because a new request with an Idempotency-Key is refused if it is marked as forwarded by a peer.
         self.forwarder = Forwarder(None)
         self._changing = asyncio.Lock()
+        #: releases the followers from the change under way; None unless they were told to hold for one
+        self._holds: AsyncExitStack | None = None
         self._server = CallServer(paths.calls, self._handler_of)
 
     def _handler_of(self, name: str) -> Any:
@@ -146,10 +148,14 @@ class SharedPortFrontends:
         if not self.is_first:
             return await self.ask_first(name, request)
         if name in control_guards.WEIGHTS:  # no request may run meanwhile, unless generation is paused
-            async with self._changing:
-                await self._wait_until_responsive(name)
-                async with self._followers_holding(messages_api.aborts_all_requests(request)):
+            abort = messages_api.aborts_all_requests(request)
+            async with self._changing, AsyncExitStack() as holds:
+                await holds.enter_async_context(self._followers_holding(name, abort))
+                self._holds = holds
+                try:
                     return await do()
+                finally:
+                    self._holds = None
         result = await do()
         if isinstance(request, PauseGenerationReqInput) and request.mode == "abort":
             await self.call_others("abort_all", request)
@@ -179,8 +185,24 @@ class SharedPortFrontends:
             raise HTTPException(503, f"{name}: a frontend has not responded for {timeout_s:g} s; try again") from None
 
     @asynccontextmanager
-    async def _followers_holding(self, abort: bool) -> AsyncIterator[None]:
-        """Make the followers finish or ``abort`` their running requests, and hold new ones."""
+    async def followers_released(self, name: str) -> AsyncIterator[None]:
+        """Let the followers serve while the change ``name`` waits for a group's restart, see `UpdateLock.suspended`."""
+        holds = self._holds
+        if holds is not None:
+            await holds.aclose()
+        yield
+        if holds is None or holds is not self._holds:
+            return
+        # As in this frontend, the requests that have begun meanwhile are not aborted.
+        async with AsyncExitStack() as again:
+            await again.enter_async_context(self._followers_holding(name, abort=False))
+            if holds is self._holds:  # else the caller has left, and nothing would release the followers
+                holds.push_async_exit(again.pop_all())
+
+    @asynccontextmanager
+    async def _followers_holding(self, name: str, abort: bool) -> AsyncIterator[None]:
+        """Make the followers finish or ``abort`` their running requests, and hold new ones for the change ``name``."""
+        await self._wait_until_responsive(name)
 
         async def enter(paths: Paths) -> Any:
             context = during(paths.calls, "hold", abort)
