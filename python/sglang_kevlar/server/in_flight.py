@@ -104,14 +104,17 @@ class SglangRequest(InFlight):
 
     @property
     def may_start_again(self) -> bool:
-        is_recorded = self.outcome is not None and self.outcome.kept is not None  # another frontend may replay it
+        kept = None if self.outcome is None else self.outcome.kept
+        is_replayed = kept is not None and kept.is_replayed
         entry = self.entry
-        return not (self.is_streamed or self.is_lent or is_recorded or entry.has_begun) and entry.bound_to is None
+        return not (self.is_streamed or self.is_lent or is_replayed or entry.has_begun) and entry.bound_to is None
 
     def forget_output(self) -> None:
         super().forget_output()
         self.worker_meta = None
         self.reasoning_tokens = 0
+        if self.outcome is not None and self.outcome.kept is not None:
+            self.outcome.kept.forget_output()
 
     def for_attempt(self, attempt: Attempt, other_host: bool = False) -> TokenizedRequest:
         """A copy of the message for this attempt. The original stays unchanged for later attempts."""

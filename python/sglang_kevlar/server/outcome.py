@@ -33,6 +33,13 @@ class StreamProgress(Protocol):
     def recorded(self) -> object | None:
         """The outputs that a lost frontend had recorded; None for a new request."""
 
+    @property
+    def is_replayed(self) -> bool:
+        """Whether a lost frontend had recorded any output, which the client may have got."""
+
+    def forget_output(self) -> None:
+        """A request that is not streamed starts again (`InFlight.may_start_again`)."""
+
     def name(self, obj: Any) -> None:
         """Give SGLang's request object the stream's id, unless the client chose an id."""
 

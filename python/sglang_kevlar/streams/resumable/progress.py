@@ -71,6 +71,14 @@ class Progress:
     def is_recorded(self) -> bool:
         return self._record is not None
 
+    @property
+    def is_replayed(self) -> bool:
+        return self.recorded is not None and bool(self.recorded.outputs)
+
+    def forget_output(self) -> None:
+        """A response that is not streamed has only one output, at its end, so no peer has these messages yet."""
+        self.messages.clear()
+
     def count_request(self) -> None:
         self.requests += 1
         if self.requests > 1:
