@@ -21,6 +21,8 @@ QUEUE_FULL_TIMEOUT_S = 60.0
 STREAM_QUEUE_FULL_TIMEOUT_S = 3600.0
 #: So many other workers are asked for an adapter that one has refused. It may be a client's typo.
 MAX_ADAPTER_RETRIES = 3
+#: How often a request without new output goes back to a worker whose pause has aborted it, to wait there.
+MAX_PAUSE_RETURNS = 3
 
 
 class FaultKind(Enum):
@@ -142,6 +144,9 @@ class AttemptBudget:
         self._output = 0
         #: the groups that have failed or refused the request since its last output
         self._tried: set[int] = set()
+        #: those of ``_tried`` whose pause has aborted it, and how often it has gone back to one of them
+        self._aborted_by: set[int] = set()
+        self._pause_returns = 0
         #: monotonic time; None unless the request has waited for capacity since its last output
         self._waits_since: float | None = None
         #: whether the client gets a worker's error, so that nothing else may retry the request
@@ -160,6 +165,9 @@ class AttemptBudget:
         other = next((group for group in at.others if group not in self._tried), None)
         if fault.kind is FaultKind.NO_ADAPTER and len(self._tried) > MAX_ADAPTER_RETRIES:
             other = None
+        if fault.kind is FaultKind.ABORT and not fault.is_returnable:
+            self._aborted_by.add(at.group)
+            other = self._return_to_paused(at) if other is None else other
         if fault.kind in _RULES:
             decision = self._after_failure(fault, at, other, has_progressed)
         elif other is not None:
@@ -187,7 +195,17 @@ class AttemptBudget:
     def forget_refusals(self) -> None:
         """Let the request try every group again, and wait anew."""
         self._tried.clear()
+        self._aborted_by.clear()
+        self._pause_returns = 0
         self._waits_since = None
+
+    def _return_to_paused(self, at: Situation) -> int | None:
+        """A group that has aborted the request before. A pause aborts only once, and holds what arrives later."""
+        group = next((group for group in at.others if group in self._aborted_by), None)
+        if group is None or self._pause_returns >= MAX_PAUSE_RETURNS:
+            return None
+        self._pause_returns += 1
+        return group
 
     def _wait(self, fault: Fault, at: Situation, now: float) -> Decision:
         if self._waits_since is None:

@@ -16,6 +16,7 @@ import pytest
 from kevlar_testing.fakes.mock_fleet import Fleet, Sample, fleets
 from kevlar_testing.fakes.mock_worker import Letters, StandIn, answer
 from kevlar_testing.fakes.relay_world import Router, eventually
+from sglang_kevlar.core.faults import ABORT, MAX_PAUSE_RETURNS, RETURNABLE_ABORT, AttemptBudget, Situation, Step
 from sglang_kevlar.router.relay.resume.generate import GenerateStream
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
@@ -166,6 +167,29 @@ async def test_completion_that_has_waited_in_a_pause_is_marked_because_an_update
         ours.failover.retries.pass_on_aborts()
         ours.workers[1].paused = False
         assert await completion == (Letters().decode(answer(PROMPT, 300)), {"unknown_weights"})
+
+
+async def test_completion_waits_when_the_worker_that_it_has_moved_to_aborts_it_before_a_token(fleet) -> None:
+    async with fleet() as ours:
+        completion = await begin_completion(ours, 300)
+        first, second = ours.workers
+        second.hangs = True
+        pause(first)
+        await eventually(lambda: second.jobs)
+        pause(second)
+        second.hangs = False
+        await eventually(lambda: ours.tries == [2, 1] or completion.done())
+        first.paused = second.paused = False
+        text, _ = await completion
+        assert text == Letters().decode(answer(PROMPT, 300))
+
+
+@pytest.mark.parametrize(("abort", "returns"), [(ABORT, MAX_PAUSE_RETURNS), (RETURNABLE_ABORT, 0)])
+def test_returns_to_workers_that_keep_aborting_a_request_are_bounded_until_its_next_output(abort, returns: int) -> None:
+    budget = AttemptBudget()
+    for output in (5, 6):
+        steps = [budget.decide(abort, Situation(i % 2, [1 - i % 2], output), 0.0).step for i in range(returns + 2)]
+        assert steps == [Step.MIGRATE] * (returns + 1) + [Step.PASS_ON]
 
 
 async def test_completion_leaves_the_only_paused_worker_unmarked(fleet) -> None:
