@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 
 from fastapi import HTTPException
 from sglang.srt.managers.io_struct import (
+    ClearHiCacheReqInput,
     ContinueGenerationReqInput,
     DestroyWeightsUpdateGroupReqInput,
     FlushCacheReqInput,
@@ -172,6 +173,11 @@ class ControlRequests:
             loss = self._volatile.describe_loss(call.request, alive)
             self._volatile.finished(call.request)
             raise RefusedCallError(call.name, f"{loss}; create it again")
+
+    def check_storage(self) -> None:
+        """Raises RefusedCallError if a group has lost the storage backend that a call has attached."""
+        if loss := self._volatile.describe_loss(ClearHiCacheReqInput(), self._alive()):
+            raise RefusedCallError("hicache_storage_backend", f"{loss}; attach it again, or detach it")
 
     @property
     def _hold_timeout_s(self) -> float:

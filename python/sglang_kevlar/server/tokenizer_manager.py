@@ -472,6 +472,11 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
 
     # ---- calls from `Failover` (`ResponseSink`) --------------------------------------------------------------------
 
+    def config_value(self, name: str) -> Any:
+        if name == "hicache_storage_backend":  # only GET /hicache/storage-backend asks, and it asks no group
+            self._control.check_storage()
+        return super().config_value(name)
+
     def control_reply(self, group: int, epoch: int, reply: Any) -> None:
         if not self._control.answer((group, epoch), reply):
             self._result_dispatcher(reply)

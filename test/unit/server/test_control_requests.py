@@ -21,6 +21,8 @@ torchvision_shim.install()
 from sglang.srt.managers.io_struct import (  # noqa: E402
     AddExternalCorpusReqInput,
     AddExternalCorpusReqOutput,
+    AttachHiCacheStorageReqInput,
+    AttachHiCacheStorageReqOutput,
     BeginWeightUpdateReqInput,
     BeginWeightUpdateReqOutput,
     CheckWeightsReqInput,
@@ -456,6 +458,44 @@ def test_a_call_that_needs_lost_state_goes_to_its_holders_or_names_the_restart(
             assert recipients(w) == [1] and "lost in the restart of worker group 0" in result.message
         else:
             assert "lost in the restart of worker group 0, 1" in call.exception().detail and not w.sent
+
+    play(script)
+
+
+@pytest.mark.parametrize("restarted", [[0], [0, 1]])
+def test_storage_status_names_the_restart_until_the_backend_is_attached_again(
+    monkeypatch: pytest.MonkeyPatch, restarted: list[int]
+) -> None:
+    from sglang.srt.managers.tokenizer_manager import TokenizerManager
+
+    from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
+
+    monkeypatch.setattr(TokenizerManager, "config_value", lambda self, name: "file")
+
+    async def script(w: World) -> None:
+        manager = object.__new__(KevlarTokenizerManager)
+        manager._control = w.control
+        ask = w.control.communicator("attach", AttachHiCacheStorageReqOutput)
+
+        async def attach() -> None:
+            w.sent.clear()
+            call = await begin(ask(AttachHiCacheStorageReqInput(hicache_storage_backend="file")))
+            for turn in range(2):
+                w.answer(recipients(w)[turn], AttachHiCacheStorageReqOutput(success=True, message="done"))
+                await steps()
+            await call
+
+        w.channel(0), w.channel(1)
+        await attach()
+        assert manager.config_value("hicache_storage_backend") == "file"
+        for group in restarted:
+            w.lose(group)
+            await restart(w, group, 2)
+        with pytest.raises(HTTPException, match="storage backend was lost in the restart of worker group 0"):
+            manager.config_value("hicache_storage_backend")
+        assert manager.config_value("load_format") == "file"
+        await attach()
+        assert manager.config_value("hicache_storage_backend") == "file"
 
     play(script)
 
