@@ -13,6 +13,7 @@ from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.managers.tokenizer_manager import ReqState
 
 from sglang_kevlar.server.in_flight import SglangRequest
+from sglang_kevlar.upstream.adapter import outputs_api
 
 #: older releases report no spans
 _HAS_SPANS = hasattr(AbortReq, "weight_versions")
@@ -53,14 +54,14 @@ def _add_weight_versions(meta_info: dict[str, Any], request: SglangRequest) -> N
 
 def _add_usage(meta_info: dict[str, Any], request: SglangRequest, state: ReqState) -> None:
     """What a scheduler reports of a request that it aborts while it runs."""
-    stats = getattr(state, "request_stats", None)  # older releases keep none
     usage = {
         "prompt_tokens": request.entry.prompt_tokens,
         "cached_tokens": request.entry.cached_tokens,
-        "cached_tokens_details": None if stats is None else stats.cached_tokens_details,
+        "cached_tokens_details": None,
         "reasoning_tokens": min(request.reasoning_tokens, meta_info["completion_tokens"]),
-        "num_retractions": 0 if stats is None else stats.retraction_count,
+        "num_retractions": 0,
         "dp_rank": None,
+        **outputs_api.last_usage(state),
     }
     for name, value in usage.items():
         meta_info.setdefault(name, value)

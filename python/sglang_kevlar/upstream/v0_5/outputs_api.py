@@ -14,6 +14,10 @@ def tokens(batch: Any, row: int) -> array[int]:
     return batch.output_ids[row]
 
 
+def last_usage(state: Any) -> dict[str, Any]:
+    return {}
+
+
 def cached_tokens(batch: Any, row: int, known: int) -> int:
     return int(batch.cached_tokens[row])
 

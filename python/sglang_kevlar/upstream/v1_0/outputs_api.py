@@ -25,6 +25,13 @@ def _stats(batch: Any, row: int) -> Any:
     return batch.request_stats[row] if batch.request_stats else None
 
 
+def last_usage(state: Any) -> dict[str, Any]:
+    """Fields of ``meta_info`` that a scheduler last reported for the tokenizer manager's ``ReqState``, if any."""
+    if (stats := state.request_stats) is None:
+        return {}
+    return {"cached_tokens_details": stats.cached_tokens_details, "num_retractions": stats.retraction_count}
+
+
 def cached_tokens(batch: Any, row: int, known: int) -> int:
     """How many prompt tokens hit the prefix cache. ``known`` is the result for a row that does not repeat the count."""
     stats = _stats(batch, row)
