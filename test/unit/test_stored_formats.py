@@ -123,7 +123,8 @@ def test_report_of_version_1_opens_with_its_values(name: str, dropped: set[str])
 def test_folder_of_published_weights_opens() -> None:
     folder = SAMPLES / "published"
     newest = PublishedWeights(str(folder), mock.Mock())._newest()
-    assert newest == (Publication("weight_v000007", "7"), str(folder / "updates/weight_v000007"))
+    assert newest.publication == Publication("weight_v000007", "7", "run-3")
+    assert newest.path == str(folder / "updates/weight_v000007")
 
 
 @pytest.mark.skipif(HELM is None, reason="no Helm: tools/cluster/install.sh api")

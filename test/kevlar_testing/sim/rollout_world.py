@@ -59,7 +59,7 @@ class RolloutWorld(TracingWorld):
         super().__init__(loop, args)
         self.models = [first := Model(0, "default", -1.0)]
         self.workers = [Worker(first, first) for _ in self.known]
-        #: the model to which all workers were updated at run time; None while an update or a rollout goes on
+        #: the model to which all workers were updated at run time; None while an update or a rollout is in progress
         self.current: Model | None = None
         #: the responses that have begun on a worker without that model
         self._outdated: set[str] = set()
