@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import heapq
 import itertools
+import zlib
 from collections import deque
 from collections.abc import Callable
 
@@ -223,7 +224,7 @@ class Ends:
 
 def over_tcp(place: str) -> str:
     """``place``: the endpoint of the same rank's file."""
-    return f"tcp://{place}"
+    return f"tcp://store{zlib.crc32(place.encode())}:{CONNECTIONS}"
 
 
 class Windows:
