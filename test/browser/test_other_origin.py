@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import http.server
 import json
+import re
 import threading
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from kevlar_testing.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
+DRAIN = "/kevlar/groups/0/drain"
 #: Each call in every way in which a page can send it: with a preflight, without one, and as an image.
 ATTEMPTS = """
 window.ended = false;
@@ -37,7 +39,7 @@ def test_a_page_of_another_origin_changes_nothing(
     calls = {
         "/update_weights_from_disk": {"model_path": str(other_weights), "weight_version": "theirs"},
         "/pause_generation": {},
-        "/kevlar/groups/0/drain": {},
+        DRAIN: {},
         "/configure_logging": {"dump_requests_folder": str(tmp_path / "dumps"), "dump_requests_threshold": 1},
         "/flush_cache": {},
     }
@@ -54,12 +56,15 @@ def test_a_page_of_another_origin_changes_nothing(
         finally:
             site.shutdown()
 
-        def logged_statuses() -> list[str]:
-            lines = [line for line in server.log.read_text().splitlines() if any(f" {p} HTTP" in line for p in calls)]
-            return [line.rpartition('" ')[2] for line in lines]
+        def logged_calls() -> list[tuple[str, ...]]:
+            logged = re.findall(r'"(GET|POST) (\S+) HTTP/1.1" (\d+)', server.log.read_text())
+            return [(method, path, status) for method, path, status in logged if path in calls]
 
-        eventually(lambda: len(logged_statuses()) >= 3 * len(calls))
-        assert set(logged_statuses()) == {"403 Forbidden"}
+        expected = {(method, path, "403") for method in ("GET", "POST") for path in calls}
+        expected = expected - {("GET", DRAIN, "403")} | {("GET", DRAIN, "405")}
+        eventually(lambda: len(set(logged_calls())) >= len(expected))
+        assert set(logged_calls()) == expected
+        assert [group["state"] for group in server.status()["groups"]] == ["ready", "ready"]
         body = {"text": "Hello", "sampling_params": {"max_new_tokens": 2}}
         response = httpx.post(f"{server.url}/generate", json=body, timeout=60).json()
         assert response["meta_info"]["weight_version"] == "default"
