@@ -134,6 +134,7 @@ def test_the_survivors_of_two_replicas_form_one_and_both_come_back(models: Path,
         wait_for_layouts(server, "TP2", "TP2", at_home=True, under_load=baseline)
 
 
+@pytest.mark.slow
 def test_a_server_starts_with_a_dead_device_and_its_layouts_serve_together(models: Path, tmp_path: Path):
     flags = ("--tp-size", "2", "--enable-lora", "--max-lora-rank", "16", "--lora-target-modules", "all")
     with Host(models / "llama-f32", tmp_path, *flags, groups=2, dead=(0,)) as server:

@@ -129,6 +129,7 @@ def test_a_feature_that_raises_under_load_crashes_each_replica_once_at_most(serv
         assert server.log.read_text().count("Self-check in") == 2
 
 
+@pytest.mark.slow
 def test_a_probe_that_crashes_beside_a_client_takes_the_blame_when_the_search_runs_out_of_time(serve, tmp_path):
     with serve("cpu", "--next-epoch", "off", "--poison-deaths", "1", groups=1) as server:
         streams = start_on(server, 0, [request(tokens(20, 0), 1000)])
