@@ -25,6 +25,7 @@ from sglang_kevlar.core.prefill_time import PrefillTime
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.settings import FailoverSettings
+from sglang_kevlar.core.sibling_report import SiblingReport
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 
@@ -122,6 +123,8 @@ class GroupLifecycle:
         self.is_updating_weights = False
         #: the group that had the shadow of this epoch's KV when the epoch ended
         self.shadow_holder: int | None = None
+        #: of an external worker that has siblings: its last report, which stays when the epoch ends
+        self.sibling: SiblingReport | None = None
         #: whether a client has got a token from this epoch
         self.has_delivered = False
         #: of a decode worker: the prefill workers whose KV has reached it, and so will again

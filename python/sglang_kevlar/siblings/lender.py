@@ -91,6 +91,7 @@ class Lender(RequestHooks):
         open_request: OpenRequest,
         stores_of: Callable[[Channel], tuple[str, list[str]]],
         refusal: Callable[[], str],
+        server: str = "",
     ) -> None:
         """
         Args:
@@ -98,6 +99,7 @@ class Lender(RequestHooks):
             open_request: reads a request. Another hook passes its outputs on, with `loan_of` and `end`.
             stores_of: returns `Replica.kv_format` and `Replica.stores` of an own group.
             refusal: returns why this server lends nothing now, or an empty string.
+            server: `Replica.server`.
         """
         self._groups = failover.groups
         self._failover = failover
@@ -105,6 +107,7 @@ class Lender(RequestHooks):
         self._open_request = open_request
         self._stores_of = stores_of
         self._refusal = refusal
+        self._server = server
         self.clients: list[Client] = []
         self._loans: dict[InFlight, Loan] = {}
         #: valid until the next poll
@@ -246,7 +249,8 @@ class Lender(RequestHooks):
         client.reason = ""
         places = self._load_of(replica).places
         limits = replica.known.limits
-        client.link.send(Replica(client.epoch, replica.identity.fingerprint, limits, places, *self._stores_of(channel)))
+        weights_id = replica.identity.fingerprint
+        client.link.send(Replica(client.epoch, weights_id, limits, places, *self._stores_of(channel), self._server))
 
     def _withdraw(self, client: Client, withdrawal: Withdrawal) -> None:
         if client.replica is not None or client.reason != withdrawal.reason:

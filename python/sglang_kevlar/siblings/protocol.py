@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from sglang_kevlar.config.configuration import MAX_RANKS, Configuration, Short, Text
+from sglang_kevlar.core.sibling_report import ServerId
 
 #: Raise it with the first change to a message, or to what it carries, after a release.
 SIBLING_VERSION = 2
@@ -127,6 +128,8 @@ class Replica(msgspec.Struct, frozen=True, tag="replica"):
     kv_format: Short = ""
     #: by rank: the address of its store
     stores: Annotated[list[Short], Meta(max_length=MAX_RANKS)] = []
+    #: the lender's `SiblingReport.server`
+    server: ServerId = ""
 
 
 class Offer(msgspec.Struct, frozen=True, tag="offer"):

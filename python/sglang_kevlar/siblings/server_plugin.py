@@ -25,6 +25,7 @@ from sglang_kevlar.core.group_source import GroupSource
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import Event
+from sglang_kevlar.core.sibling_report import SiblingReport
 from sglang_kevlar.server import middleware
 from sglang_kevlar.server.control_requests import is_under_load
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service
@@ -37,6 +38,7 @@ from sglang_kevlar.siblings.lent_requests import LentRequests
 from sglang_kevlar.siblings.outputs import BorrowerMessages, LentOutputs
 from sglang_kevlar.siblings.protocol import DiscardKv, KeyKind
 from sglang_kevlar.siblings.route import LendingRoute, Links
+from sglang_kevlar.siblings.router_report import ReportInLoads, server_id
 from sglang_kevlar.siblings.source import Sibling, SiblingGroups
 from sglang_kevlar.weights.server_plugin import WeightsPlugin
 
@@ -55,6 +57,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._plan = plan
         self._paths = paths
         self._weights = weights
+        self._server = server_id(plan.launch_id)
         #: until when this frontend lends nothing because of a control request (monotonic time)
         self._suspended_until = 0.0
         #: Until when a pause that has recalled the borrowed requests keeps them here. The pause itself begins later.
@@ -83,7 +86,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._failover = failover
         self._kv = KvHolders(failover, source, self._exchanges_kv)
         requests = LentRequests(frontend.manager, failover)
-        self._lender = Lender(failover, requests.open, self._kv.stores_of, self._why_not_lend)
+        self._lender = Lender(failover, requests.open, self._kv.stores_of, self._why_not_lend, self._server)
         self._borrower = Borrower(failover, source, self._why_not_borrow, self._kv.holder_for, self._on_approximate)
         failover.hooks += [self._borrower, self._lender, LentOutputs(failover, self._lender), self._kv, self]
         failover.discards.pass_on = frontend.manager.discard_replicated_kv
@@ -91,6 +94,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._links = Links(self._lender, self._own, lease_s, source.neighbours, self._discard_kv)
 
     def wrap_app(self, app: FastAPI) -> None:
+        middleware.add_outermost(app, ReportInLoads, self._report)
         middleware.add_outermost(app, LendingRoute, self._links)
 
     def services(self) -> Sequence[Service]:
@@ -199,6 +203,18 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
 
     def update_metrics(self) -> None:
         self._frontend.metrics.siblings(self._count_borrowed(), self._lender.count_requests())
+
+    def _report(self) -> SiblingReport:
+        groups = self._failover.groups
+        holders = set(map(groups.shadow_holder, groups.channels))
+        lent = (sibling.replica for sibling in self._source.linked() if sibling.id in holders)
+        loads = map(groups.router.load_of, groups.channels)
+        return SiblingReport(
+            server=self._server,
+            holder=next((replica.server for replica in lent if replica is not None), ""),
+            promotion_token_s=max((load.promotion_token_s for load in loads), default=0.0),
+            is_leaving=self._frontend.manager.gracefully_exit,
+        )
 
     def status(self) -> dict[str, Any]:
         linked = [self._describe(sibling) for sibling in self._source.linked()]

@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
 import msgspec
@@ -25,6 +26,7 @@ from sglang_kevlar.core.drain import Drainer
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.core.sibling_report import REPORT_FIELD, REPORT_HEADER, SiblingReport
 from sglang_kevlar.core.step_times import hardware_name
 from sglang_kevlar.router.workers import health, own_trouble
 from sglang_kevlar.router.workers.adapters import add_listed_adapters
@@ -59,6 +61,7 @@ ENCODE_POLLS = 3
 #: A worker that runs SGLang-Kevlar is lost when it has had no replica for this long. A warm standby takes less. It
 #: exceeds `POLL_INTERVAL_S`, so that workers which fail together are not given each other's requests.
 NO_REPLICA_GRACE_S = 1.5
+_ASK_FOR_SIBLING_REPORT = REPORT_HEADER + b": 1\r\n"
 
 
 class _Reply(NamedTuple):
@@ -416,8 +419,10 @@ class WorkerMonitor:
         mine = channel.running
         if responds:
             try:
-                _, content = await channel.http.ask("/v1/loads?include=core", seconds=POLL_TIMEOUT_S)
+                asks = _ASK_FOR_SIBLING_REPORT if self.facts.is_kevlar else b""
+                _, content = await channel.http.ask("/v1/loads?include=core", seconds=POLL_TIMEOUT_S, headers=asks)
                 channel.set_loads(content["loads"])
+                self._note_sibling_report(lifecycle, content.get(REPORT_FIELD))
                 device = content.get("accelerator") or channel.place.host
                 lifecycle.hardware = lifecycle.hardware or hardware_name(device, channel.server.info)
             except (OSError, LookupError, TypeError, msgspec.ValidationError):
@@ -439,6 +444,10 @@ class WorkerMonitor:
             channel.watched(),
             self.passed_probes,
         )
+
+    def _note_sibling_report(self, lifecycle: GroupLifecycle, reported: object) -> None:
+        with suppress(msgspec.ValidationError):
+            lifecycle.sibling = msgspec.convert(reported, SiblingReport)
 
     async def _probe_for_token(self, channel: WorkerChannel) -> None:
         # If a proxy throttles the probe, only a silent stream shows a hang. Other responses are silent anyway.

@@ -1,0 +1,31 @@
+"""What a server with --siblings tells SGLang-Kevlar's router, in the reply to the router's poll of ``/v1/loads``.
+
+That route needs what a client needs, so the report names no host and no address.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+#: A request with this header asks for the report.
+REPORT_HEADER = b"x-kevlar-sibling"
+#: the member of the reply that has it
+REPORT_FIELD = "sibling"
+
+#: Differs between any two launches, whatever their host names and addresses. All frontends of a launch have the same.
+ServerId = Annotated[str, Meta(max_length=64)]
+
+
+class SiblingReport(msgspec.Struct, frozen=True):
+    """Routers and servers are upgraded separately, so a new field needs a default."""
+
+    server: ServerId
+    #: the sibling whose stores get this server's KV; empty if none does
+    holder: ServerId = ""
+    #: `GroupLoad.promotion_token_s` of this server's replicas
+    promotion_token_s: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    #: whether the server is shutting down
+    is_leaving: bool = False

@@ -1,0 +1,48 @@
+"""A server's report to the router, from its middleware to the router's record of the worker."""
+
+from __future__ import annotations
+
+import httpx
+import msgspec
+import pytest
+from starlette.responses import JSONResponse
+
+from kevlar_testing.fakes.relay_world import eventually, respond_json, router, worker
+from sglang_kevlar.core.sibling_report import REPORT_HEADER, SiblingReport
+from sglang_kevlar.router.workers import monitor
+from sglang_kevlar.siblings.router_report import ReportInLoads
+
+pytestmark = [pytest.mark.gate, pytest.mark.io]
+
+REPORT = SiblingReport("a", holder="b", promotion_token_s=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("path", "is_asked", "status", "has_report"),
+    [
+        ("/v1/loads", True, 200, True),
+        ("/v1/loads", False, 200, False),
+        ("/v1/loads", True, 401, False),
+        ("/v1/models", True, 200, False),
+    ],
+)
+async def test_only_a_caller_that_asks_and_may_read_the_loads_gets_the_report(path, is_asked, status, has_report):
+    app = ReportInLoads(JSONResponse({"loads": []}, status), lambda: REPORT)
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://pod") as client:
+        reply = await client.get(path, headers={REPORT_HEADER: b"1"} if is_asked else {})
+    assert reply.json() == {"loads": []} | ({"sibling": msgspec.to_builtins(REPORT)} if has_report else {})
+    assert (reply.status_code, int(reply.headers["content-length"])) == (status, len(reply.content))
+
+
+async def test_the_router_keeps_a_workers_last_valid_report(monkeypatch):
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 0.02)
+    reported = msgspec.to_builtins(REPORT) | {"of_a_later_release": 1}
+    loads = [{"num_running_reqs": 0}]
+    pod = worker(respond_json, paths={"/kevlar/status": {}}, loads=loads, sibling=reported)
+    async with pod as only, router(only) as front:
+        lifecycle = front.workers[0].lifecycle
+        await eventually(lambda: lifecycle.sibling == REPORT)
+        reported["promotion_token_s"] = -1
+        loads[0]["num_running_reqs"] = 3
+        await eventually(lambda: lifecycle.foreign_requests)
+        assert lifecycle.sibling == REPORT
