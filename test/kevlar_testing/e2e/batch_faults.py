@@ -1,4 +1,4 @@
-"""Faults that depend on the batch, and restarts that last until the test lets them end.
+"""Faults that depend on the batch, restarts that last until the test lets them end, and a count of prefilled tokens.
 
 They are planted around SGLang's own `run_batch` and `load_model`, so an unmodified SGLang server gets them too.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -29,6 +30,7 @@ class BatchFaults:
         #: While this file exists, no rank loads its weights.
         self.hold_file = folder / "hold"
         (folder / "crashes").mkdir(parents=True)
+        (folder / "prefills").touch()
         self.plant()
         self.environment = {VARIABLE: str(folder), "KEVLAR_TEST_BROKEN": "with_batch_faults"}
 
@@ -50,6 +52,17 @@ class BatchFaults:
     def crashes(self) -> int:
         """How many ranks the faults have hit."""
         return len(os.listdir(self._folder / "crashes"))
+
+    def prefilled(self) -> Counter[int]:
+        """The tokens that the schedulers have prefilled so far, by the length of the request's prompt.
+
+        A request that resumes from its token ids keeps that length, and SGLang's ids differ between attempts.
+        """
+        counts: Counter[int] = Counter()
+        for line in (self._folder / "prefills").read_text().splitlines():
+            prompt_tokens, tokens = map(int, line.split())
+            counts[prompt_tokens] += tokens
+        return counts
 
     def hold_restarts(self) -> None:
         self.hold_file.touch()
@@ -100,6 +113,10 @@ def install() -> None:
                 raise torch.OutOfMemoryError(OUT_OF_MEMORY)
             has_lost_context = True  # as with CUDA, every later pass fails too
             raise RuntimeError(ILLEGAL_ACCESS)
+        if batch.forward_mode.is_extend():
+            rows = zip(batch.reqs, batch.extend_lens, strict=True)
+            with (folder / "prefills").open("a") as prefills:
+                prefills.write("".join(f"{len(req.origin_input_ids)} {tokens}\n" for req, tokens in rows))
         return run_batch(scheduler, batch, *args, **kwargs)
 
     def process_and_maybe_raise(scheduler: Any, batch: Any, *args: Any, **kwargs: Any) -> None:

@@ -1,0 +1,93 @@
+"""Sibling pods with a cluster key behind our router, and the loss of a whole pod."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from kevlar_testing import shared_memory
+from kevlar_testing.e2e.pods import KevlarPod, running_siblings, wait_for_kv_holder
+from kevlar_testing.e2e.server import Server
+from sglang_kevlar.config import keys
+
+#: the flags of the router without SGLang
+RELAY_MODE = ("--router-mode", "relay")
+
+
+class PodFleet:
+    """The indexes of ``pods`` are the router's group ids."""
+
+    def __init__(self, pods: Sequence[KevlarPod], router: Server) -> None:
+        self.pods = pods
+        self.router = router
+        #: the processes of each pod that has got a signal
+        self._signalled: dict[int, list[int]] = {}
+        self._launch_ids = [pod.server.launch_id() for pod in pods]
+
+    def prefilled(self) -> Counter[int]:
+        """`BatchFaults.prefilled` of all pods. Subtract an earlier result to count from then on."""
+        return sum((pod.faults.prefilled() for pod in self.pods), Counter())
+
+    def survivors(self) -> list[KevlarPod]:
+        return [pod for index, pod in enumerate(self.pods) if index not in self._signalled]
+
+    def holder_of(self, index: int) -> int:
+        """The pod that has the copy of this pod's KV."""
+        holder = self.pods[index].server.group(0)["shadow"]["to"]
+        (found,) = (pod for pod in self.survivors() if pod.server.status()["siblings"]["name"] == holder)
+        return self.pods.index(found)
+
+    def wait_for_kv_holders(self) -> None:
+        for pod in self.survivors():
+            wait_for_kv_holder(pod.server)
+
+    def signal(self, index: int, sig: signal.Signals) -> None:
+        """As in a container, SIGTERM reaches only the first process, and any other signal all of them at once."""
+        server = self.pods[index].server
+        pids = self._signalled[index] = [server.process.pid, *server.descendants()]
+        if sig == signal.SIGTERM:
+            server.process.send_signal(sig)
+        else:
+            _signal_all(pids, signal.SIGSTOP)  # otherwise a process could report the end of another
+            _signal_all(pids, sig)
+
+    def remove_signalled(self) -> None:
+        """A container's shared memory goes with it."""
+        for index, pids in self._signalled.items():
+            _signal_all(pids, signal.SIGKILL)
+            for file in shared_memory.DIRECTORY.glob(f"*{self._launch_ids[index]}*"):
+                file.unlink(missing_ok=True)
+
+
+def _signal_all(pids: Sequence[int], sig: signal.Signals) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, sig)
+
+
+@contextlib.contextmanager
+def running_fleet(
+    model: Path,
+    folder: Path,
+    *pod_flags: str,
+    count: int = 4,
+    router_flags: Sequence[str] = RELAY_MODE,
+    env: Mapping[str, str] = {},
+) -> Iterator[PodFleet]:
+    """Yields when each pod replicates its KV to a sibling, and serves in the router. ``env``: of the pods."""
+    flags = ("--audit-share", "0", *pod_flags)  # an audit would prefill too
+    environment = {keys.ENVIRONMENT: keys.generate(), **env}
+    with (
+        running_siblings(count, model, folder, *flags, env=environment) as pods,
+        Server(None, folder / "router.log", *router_flags, behind=[pod.url for pod in pods]) as router,
+    ):
+        fleet = PodFleet(pods, router)
+        fleet.wait_for_kv_holders()
+        try:
+            yield fleet
+        finally:
+            fleet.remove_signalled()
