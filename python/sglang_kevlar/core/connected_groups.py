@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import math
@@ -260,6 +261,13 @@ class ConnectedGroups:
         """The group that has a replica of this group's KV."""
         holders = (hook.shadow_holder(group) for hook in self.hooks)
         return next((holder for holder in holders if holder is not None), None)
+
+    async def send_backlog(self, timeout_s: float) -> bool:
+        """See `RequestHooks.send_backlog`. Returns False after ``timeout_s`` too."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                return any([await hook.send_backlog() for hook in self.hooks])
+        return False
 
     def notify_hooks(self) -> None:
         for hook in self.hooks:

@@ -62,6 +62,11 @@ class RequestHooks:
         """Placement hint: the group that has a replica of this group's KV, and so should get its requests."""
         return None
 
+    async def send_backlog(self) -> bool:
+        """Return True once the borrowed groups that hold this server's KV have all of it that exists now, that of
+        finished requests too. Return False if none holds any. The caller limits the wait."""
+        return False
+
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
         """A group is ready. It serves a little later, when it is up to date."""
 

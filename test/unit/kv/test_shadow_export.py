@@ -497,3 +497,16 @@ def test_a_request_is_completed_although_its_rank_has_waited_for_another_dp_rank
     world.decode(1, req, last=True)
     assert world.sender.ended_requests == [b"a"]
     world.assert_holds(req, 3)
+
+
+def test_the_counters_show_a_backlog_until_a_finished_request_is_copied(world: World) -> None:
+    req = world.request("a", list(range(64)), row=0)
+    world.tree.cached[tuple(range(64))] = list(range(64))
+    world.sender.blocks = 0
+    world.prefill(req)
+    assert world.counters.has_backlog
+    world.decode(1, req, last=True)
+    assert world.counters.has_backlog and world.exporter.is_catching_up
+    world.sender.blocks = 100
+    world.exporter.idle()
+    assert not (world.counters.has_backlog or world.exporter.is_catching_up)

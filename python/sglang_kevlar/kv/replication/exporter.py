@@ -109,6 +109,11 @@ class Exporter:
     def has_run_out_of_memory(self) -> bool:
         return self._not_before > 0
 
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the KV of finished requests waits for the sender."""
+        return bool(self._behind)
+
     # -- called by the scheduler
 
     def begin(self, req: Req) -> None:
@@ -160,7 +165,9 @@ class Exporter:
                     self._catch_up(link)
             elif batch.forward_mode.is_extend():
                 self._has_backlog |= self._export(batch, link, is_decode)
-                if not self._has_backlog:  # running requests go first
+                if self._has_backlog:  # running requests go first
+                    self._counters.has_backlog = True
+                else:
                     self._catch_up(link)
         self._counters.scheduler_cpu_s += time.thread_time() - started
 
@@ -375,6 +382,7 @@ class Exporter:
         """Send the KV of finished requests from the radix tree, newest first, while the sender has capacity."""
         while self._behind and self._catch_up_once(link):
             pass
+        self._counters.has_backlog = self._has_backlog or bool(self._behind)
 
     def _catch_up_once(self, link: ShadowLink) -> bool:
         """Send as much as fits, in one copy. Returns whether that was anything."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.group_messages import KV_IDENTITY
 from sglang_kevlar.core.group_source import Channel
@@ -15,9 +17,15 @@ from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.replication.partners import partners
-from sglang_kevlar.kv.replication.protocol import ShadowTarget
+from sglang_kevlar.kv.replication.protocol import PUBLISH_INTERVAL_S, ShadowCounters, ShadowTarget
+from sglang_kevlar.kv.replication.status import ShadowReader
 
 logger = logging.getLogger(__name__)
+
+#: how often the ranks' links to a borrowed holder are checked, and how long they may be missing
+LINK_CHECK_INTERVAL_S, LINK_TIMEOUT_S = 1.0, 3.0
+#: after this, the published counters show what a rank has done before
+COUNTERS_DELAY_S = 1.2 * PUBLISH_INTERVAL_S
 
 
 class ShadowPlans:
@@ -105,9 +113,51 @@ class ReplicationHooks(RequestHooks):
     def __init__(self, groups: ConnectedGroups, plan: LaunchPlan, paths: Paths) -> None:
         self._groups = groups
         self._plans = ShadowPlans(plan, paths)
+        self._counters = ShadowReader(plan, paths)
+        #: for each group with its borrowed holder: since when the ranks have had no link to that holder
+        self._unlinked_since: dict[tuple[int, int], float] = {}
+        #: the groups with those holders that take no KV
+        self._failed_links: set[tuple[int, int]] = set()
+        self._check_at = 0.0
 
     def shadow_holder(self, group: int) -> int | None:
-        return self._plans.targets.get(group)
+        holder = self._plans.targets.get(group)
+        return None if (group, holder) in self._failed_links else holder
+
+    def _borrowed_links(self) -> dict[tuple[int, int], list[ShadowCounters]]:
+        """For each group with its borrowed holder: the counters of its ranks; none unless all are linked."""
+        links = {}
+        for group, target in self._plans.targets.items():
+            own, holder = self._groups.channels.get(group), self._groups.borrowed.get(target)
+            if own is not None and holder is not None:
+                links[group, target] = self._counters.linked_ranks(group, own.epoch, holder.place.name)
+        return links
+
+    async def poll(self) -> None:
+        """A holder is chosen by what its server offers. Only the ranks know whether its stores take their KV."""
+        now = clock.monotonic()
+        if now < self._check_at:
+            return
+        self._check_at = now + LINK_CHECK_INTERVAL_S
+        unlinked = [link for link, ranks in self._borrowed_links().items() if not ranks]
+        self._unlinked_since = {link: self._unlinked_since.get(link, now) for link in unlinked}
+        self._failed_links = {link for link, since in self._unlinked_since.items() if now - since >= LINK_TIMEOUT_S}
+
+    async def send_backlog(self) -> bool:
+        """The ranks send their backlog by themselves, so this only waits."""
+        copied_at = None  # when all KV had left the pools
+        while self._borrowed_links().keys() - self._failed_links:
+            await asyncio.sleep(COUNTERS_DELAY_S)
+            links, now = self._borrowed_links(), clock.monotonic()
+            ranks = [rank for each in links.values() for rank in each]
+            if not ranks or not all(links.values()) or any(rank.has_backlog for rank in ranks):
+                copied_at = None
+                continue
+            copied_at = copied_at or now
+            # Running requests keep adding KV, so some may always be in transit.
+            if max(rank.lag_ms for rank in ranks) <= 1e3 * max(0.0, now - copied_at - COUNTERS_DELAY_S):
+                return True
+        return False
 
     def differences(self) -> dict[str, list[list[int]]]:
         """For each part of the identity in which groups differ: the groups, divided by their values."""

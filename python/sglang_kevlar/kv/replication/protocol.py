@@ -25,6 +25,8 @@ from sglang_kevlar.config.configuration import unequal
 SHADOW_VERSION = 13
 #: the capacity of a store that has not named any, in blocks
 UNLIMITED = 1 << 60
+#: how often a rank writes its `ShadowCounters` to a file, if they have changed
+PUBLISH_INTERVAL_S = 0.5
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True):
@@ -204,7 +206,7 @@ FromStore = AcceptMessage | RefuseMessage | AckMessage | ResyncMessage
 
 
 class ShadowCounters(msgspec.Struct, kw_only=True):
-    """Counters of one rank, as source and as store. The rank writes them to a file about twice a second."""
+    """Counters of one rank, as source and as store."""
 
     #: Number of ranks whose rows these counters cover: ranks with the same rows share one shadow. 0 for a rank that
     #: replicates only its checkpoints.
@@ -256,3 +258,5 @@ class ShadowCounters(msgspec.Struct, kw_only=True):
     link_bytes_per_s: int = 0
     #: whether the link is too slow for the running requests, so that some are deferred (`budget.LinkBudget`)
     link_limited: bool = False
+    #: whether the pool may have KV that the target should get and that is not copied yet, apart from the newest blocks
+    has_backlog: bool = False

@@ -394,6 +394,7 @@ class ShadowSender:
                 self._sent_sequence = self._acknowledgements = self._acked_sequence = 0
                 self._last_sent_at = clock.monotonic()
                 self.link = ShadowLink(self.window_bytes, message.held, message.capacity)
+                self._counters.has_backlog = True  # until the scheduler, which may be asleep, has seen the new link
                 self._counters.to, self._counters.linked = (target.name, target.epoch), True
                 how = self._transport.name
                 logger.info("KV is replicated to worker group %s (epoch %d) by %s", target.name, target.epoch, how)

@@ -30,6 +30,12 @@ class ShadowReader:
                 found[rank] = read_json(self._paths.shadow_counters(group, epoch, rank), ShadowCounters)
         return found
 
+    def linked_ranks(self, group: int, epoch: int, target: str) -> list[ShadowCounters]:
+        """Like `read`, but empty unless the group named ``target`` takes the KV of all ranks."""
+        ranks = self.read(group, epoch)
+        is_linked = _are_linked(ranks, self._ranks) and all(rank.to and rank.to[0] == target for rank in ranks)
+        return ranks if is_linked else []
+
     def status(self, group: int, epoch: int) -> dict[str, Any] | None:
         return summary(self.read(group, epoch), self._ranks)
 

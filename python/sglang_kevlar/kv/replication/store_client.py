@@ -27,7 +27,7 @@ import numpy as np
 from sglang_kevlar.config.files import write_atomically
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.common.keys import Origin
-from sglang_kevlar.kv.replication.protocol import ParcelMessage, ShadowCounters
+from sglang_kevlar.kv.replication.protocol import PUBLISH_INTERVAL_S, ParcelMessage, ShadowCounters
 from sglang_kevlar.kv.replication.store import Pinned, Store
 from sglang_kevlar.kv.replication.store_service import StoreMemory, StoreSpec, recorded_owner
 from sglang_kevlar.runtime.bootstrap import describe
@@ -41,7 +41,7 @@ START_TIMEOUT_S = 60.0
 #: (`core.stall.MIN_STALL_S`).
 CALL_TIMEOUT_S = 2.0
 #: how often the counters are published, and how often the rank looks for a new process
-POLL_INTERVAL_S = 0.5
+POLL_INTERVAL_S = PUBLISH_INTERVAL_S
 #: The store's own counters are fetched less often, because a call takes the GIL from the scheduler several times.
 POLLS_PER_FETCH = 4
 _CHANNEL_ERRORS = (OSError, EOFError, pickle.UnpicklingError)
