@@ -25,7 +25,7 @@ from sglang_kevlar.core.trials import SuspectTrials
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.server import outcome
 from sglang_kevlar.server.fleet import _GiveBack
-from sglang_kevlar.siblings import borrower, lender
+from sglang_kevlar.siblings import borrower, lender, source
 from sglang_kevlar.siblings.borrower import Borrower
 from sglang_kevlar.siblings.lender import Lender
 from sglang_kevlar.siblings.protocol import Cancel, Offer, Return
@@ -101,9 +101,9 @@ def returning(value: Any) -> Any:
     return lambda *_: value
 
 
-def ignoring_offers(source: SiblingGroups, sibling: Any, disconnect: Any, real: Any = SiblingGroups.on_disconnected):
+def ignoring_offers(self: SiblingGroups, sibling: Any, disconnect: Any, real: Any = SiblingGroups.on_disconnected):
     sibling.offer = Offer()
-    real(source, sibling, disconnect)
+    real(self, sibling, disconnect)
 
 
 def ignoring_cancels(self: Lender, client: Any, message: Any, real: Any = Lender.on_client_message) -> None:
@@ -123,6 +123,7 @@ LOAD, GOES_ON = "load crashes one pod after the other", "has gone on after it to
 POISON = rules.poison_comes_to_a_borrower
 HANG = partial(POISON, how="hangs")
 NO_LIMIT = borrower, "_limit_after", returning(BatchSize())
+NEVER_SETTLED = Borrower, "_settle_broken_link", returning(None)
 #: by rule: its scenario, what breaks the rule, and the violation that follows
 RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     "starts at once": (rules.two_borrowers_want_the_last_places, (Lender, "_fits", returning(True)), "lender's queue"),
@@ -132,6 +133,38 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
         "passes one",
     ),
     "streams first": (rules.long_stream_waits_for_kv, (Lender, "_streams_wait", returning(False)), "a stream waits"),
+    "loans go home": (
+        rules.long_loans_fill_a_lender,
+        (Borrower, "_may_go_home", returning(False)),
+        "beside an idle borrower",
+    ),
+    "a silent borrower is no evidence": (rules.frontend_freezes_under_loans, NEVER_SETTLED, "stranded"),
+    "a broken link is dialled again": (rules.frontend_freezes_under_loans, (source, "REDIALS", 0), "stranded"),
+    "a silent lender is not lost": (
+        partial(rules.frontend_freezes_under_loans, is_lenders=True),
+        NEVER_SETTLED,
+        "stranded",
+    ),
+    "a hung replica clears nobody": (
+        rules.link_breaks_as_poison_hangs_the_lender,
+        (borrower, "_makes_progress", returning(True)),
+        GOES_ON,
+    ),
+    "given back after a lost server": (
+        rules.lender_is_lost_whole,
+        (Borrower, "is_suspect", Borrower._suspected_of),
+        "kept from its router",
+    ),
+    "a stream stays after a lost server": (
+        rules.poison_ends_whole_containers,
+        (Borrower, "_suspected_of", returning([])),
+        GOES_ON,
+    ),
+    "a suspect of two pods is not given back": (
+        partial(rules.poison_ends_whole_containers, has_crashed_home=True),
+        (Borrower, "is_suspect", returning(False)),
+        GOES_ON,
+    ),
     "load on the borrower": (
         rules.long_prompts_run_out_of_memory,
         (Borrower, "_may_repeat_crash", returning(False)),
@@ -156,7 +189,7 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     ),
     "a trial is at home": (rules.suspect_needs_a_trial, (Borrower, "stays_home", Borrower.is_suspect), "is lent"),
     "no loan during a trial": (rules.lender_tries_a_suspect, (SuspectTrials, "is_trying", False), "a trial takes"),
-    "one lender at most": (POISON, (Borrower, "is_suspect", returning(False)), GOES_ON),
+    "one lender at most": (POISON, (Borrower, "_suspected_of", returning([])), GOES_ON),
     "not given back": (POISON, (_GiveBack, "_is_suspect", only_own_suspects), GOES_ON),
     "a hung lender is drained": (
         partial(HANG, meanwhile=lambda fleet, pod: fleet.spawn(pod.drain(1))),
@@ -184,8 +217,17 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
         (borrower, "MAX_RESERVED_TOKENS", 0),
         "known to lack KV",
     ),
-    "lost lenders are bounded": (rules.links_break_under_a_stream, (borrower, "MAX_LOST_LENDERS", 9), "to the next"),
-    "lost lenders cost no failover": (rules.links_break_under_a_stream, (Journal, "fence", counting_all), "used up"),
+    "broken links are bounded": (rules.links_break_under_a_stream, (borrower, "MAX_RETURNS", math.inf), "circles"),
+    "lost lenders are bounded": (
+        rules.lenders_are_lost_under_a_stream,
+        (borrower, "MAX_LOST_LENDERS", 9),
+        "to the next",
+    ),
+    "lost lenders cost no failover": (
+        rules.lenders_are_lost_under_a_stream,
+        (Journal, "fence", counting_all),
+        "used up",
+    ),
     "aborts reach the lender": (rules.client_leaves, (Lender, "on_client_message", ignoring_cancels), "left behind"),
     "only without a replica": (
         rules.client_leaves,

@@ -170,12 +170,12 @@ class Judge:
         for request in requests:
             self._strike(request, incident, _stage_of(request, began_at, is_crash=False), is_counted=False)
 
-    def on_recovery(self, group: int, epoch: int) -> None:
-        """A group makes progress again, so its stall was none of a request's doing."""
+    def on_recovery(self, group: int, epoch: int, evidence: str = "its stall has ended by itself") -> None:
+        """A group makes progress again, so its incident was none of a request's doing."""
         incident = self._incidents.get((group, epoch))
         if incident is not None and incident.verdict is Verdict.OPEN:
             incident.verdict = Verdict.NOBODY
-            logger.info("Verdict on %s: nobody. Evidence: its stall has ended by itself.", incident)
+            logger.info("Verdict on %s: nobody. Evidence: %s.", incident, evidence)
             del self._incidents[group, epoch]  # a later failure of this epoch is another incident
 
     def on_identified(self, request: InFlight, failure: Failure) -> Conviction:

@@ -35,13 +35,13 @@ from sglang_kevlar.core.stall_relief import StallRelief
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.observability.rare_log import RareLog
 from sglang_kevlar.siblings.protocol import Marks, Need, Return
-from sglang_kevlar.siblings.source import Sibling, SiblingGroups
+from sglang_kevlar.siblings.source import NO_OFFER, Sibling, SiblingGroups
 
 logger = logging.getLogger(__name__)
 
 #: how long a sibling gets no request after it has returned one for lack of capacity
 FULL_BACKOFF_S = 1.0
-#: A request stays at home once it has been returned so often, or so many lenders or links have failed under it. It
+#: A request stays at home once it has left lenders so often, or so many of them have failed under it. It
 #: may need what no offer shows, such as a slot for its adapter, and each return restarts its --hold-timeout.
 MAX_RETURNS, MAX_LOST_LENDERS = 12, 2
 
@@ -78,6 +78,8 @@ class Borrower(Borrowing, RequestHooks):
         self._speed: Speed | None = None
         #: the losses since an own replica was last healthy, also those of siblings that had requests of ours
         self._incidents: dict[EpochId, Incident] = {}
+        #: those of them in which a lender's whole server has gone, without a sign of trouble before
+        self._gone_servers: set[EpochId] = set()
         #: what these incidents allow a lender's batches to become; empty if they set no limit
         self._batch_limit = BatchSize()
         #: the requests that were lent under a limit of the prefill, and may still be in theirs
@@ -93,6 +95,8 @@ class Borrower(Borrowing, RequestHooks):
         self._reliefs: dict[Channel, StallRelief] = {}
         source.aborted_by = self._aborted_by
         source.on_offer = self._on_offer
+        source.has_requests = self._has_requests
+        source.on_server_gone = self._gone_servers.add
         self._groups.borrowing = self
 
     # ---- which request may go where --------------------------------------------------------------------------------
@@ -162,16 +166,29 @@ class Borrower(Borrowing, RequestHooks):
         if cannot_return or was_refused or request.is_probe or self._has_tried_too_often(request):
             return True
         standing = self._judge.standing(request)
-        return standing.is_tried or standing is Standing.ACCUSED or self.is_suspect(request)
+        return standing.is_tried or standing is Standing.ACCUSED or bool(self._suspected_of(request))
 
     def _has_tried_too_often(self, request: InFlight) -> bool:
         entry, siblings = request.entry, self._source.table.groups
-        lost_lenders = sum(strike.is_counted and strike.incident.group in siblings for strike in entry.strikes)
-        return entry.moves >= MAX_RETURNS or lost_lenders >= MAX_LOST_LENDERS
+        on_lenders = [strike for strike in entry.strikes if strike.incident.group in siblings]
+        lost_lenders = sum(strike.is_counted for strike in on_lenders)
+        return entry.moves + len(on_lenders) >= MAX_RETURNS or lost_lenders >= MAX_LOST_LENDERS
 
     def is_suspect(self, request: InFlight) -> bool:
+        """A request is not kept from its router for a server that has gone, unless it was in another failure too.
+
+        If it has taken that whole server down, it would take this one down as well, and the router would then retry it
+        all the same. So holding it would only add this server to its victims.
+        """
+        if not (of_lenders := self._suspected_of(request)):
+            return False
+        incidents = {*of_lenders, *(strike.incident for strike in request.entry.strikes if strike.is_evidence)}
+        return len(incidents) > 1 or incidents.pop().id not in self._gone_servers
+
+    def _suspected_of(self, request: InFlight) -> list[Incident]:
+        """The failures and stalls of lenders that the request, or another of its call, may have caused."""
         of_call = () if request.call is None else self._suspect_calls.get(request.call, ())
-        return any(each.verdict is not Verdict.NOBODY for each in of_call) or bool(self._open_incidents(request))
+        return [*(each for each in of_call if each.verdict is not Verdict.NOBODY), *self._open_incidents(request)]
 
     def _open_incidents(self, request: InFlight) -> list[Incident]:
         """The unexplained failures and stalls of lenders under this request."""
@@ -202,6 +219,9 @@ class Borrower(Borrowing, RequestHooks):
 
     def _load_of(self, sibling: Sibling) -> GroupLoad:
         return self._groups.router.load_of(sibling.id)
+
+    def _has_requests(self, sibling: Sibling) -> bool:
+        return bool(self._groups.router.requests_on(sibling.id))
 
     def _only_lender_for(self, request: InFlight) -> Channel | None:
         """The sibling that the request's call is using. A lost one stays that until its requests are judged."""
@@ -251,6 +271,7 @@ class Borrower(Borrowing, RequestHooks):
             self._speed = load.speed
             if not load.lifecycle.suspicions:
                 self._incidents.clear()
+                self._gone_servers.clear()
                 self._batch_limit = BatchSize()
                 self._prefilling.clear()
         for sibling in self._source.table.groups.values():
@@ -302,6 +323,23 @@ class Borrower(Borrowing, RequestHooks):
             load.capacity_tokens = sibling.offer.tokens
             sibling.lifecycle.foreign_requests = sibling.offer.other_requests
             sibling.lifecycle.watch.quiet.note(sibling.offer.quiet_s, clock.monotonic())
+            self._settle_broken_link(sibling)
+
+    def _settle_broken_link(self, sibling: Sibling) -> None:
+        """If the same replica is back and makes progress, only the link has failed, and not the lender."""
+        broken = sibling.broken_link
+        if broken is None or sibling.replica is None or not _makes_progress(sibling):
+            return
+        sibling.broken_link = None
+        if not broken.was_to(sibling.replica):
+            return
+        incident_id = sibling.id, broken.epoch
+        self._judge.on_recovery(*incident_id, evidence=f"sibling {sibling.name} lends the same replica again")
+        for request in self._dispatcher.in_flight.values():
+            for strike in request.entry.strikes:
+                if strike.incident.id == incident_id:
+                    strike.is_counted = False
+        self._requeue_held()
 
     def _aborted_by(self, abort: Any, lifecycle: GroupLifecycle) -> list[str]:
         journal = self._failover.journal
@@ -317,7 +355,7 @@ class Borrower(Borrowing, RequestHooks):
         is_borrowing = self._groups.is_borrowing()
 
         def is_in_use(sibling: Sibling) -> bool:
-            return bool(self._groups.router.requests_on(sibling.id)) or (is_borrowing and sibling.lends)
+            return self._has_requests(sibling) or (is_borrowing and sibling.lends)
 
         self._source.review(is_in_use)
         self._has_waiting_streams = is_borrowing and self._any_stream_waits()
@@ -332,6 +370,28 @@ class Borrower(Borrowing, RequestHooks):
             async with self._failover.lock:
                 self._leave_stalled_siblings()
                 self._return_to_drained_replica()
+        if not is_borrowing and any(sibling.offer.has_backlog for sibling in self._lenders_in_use()):
+            async with self._failover.lock:
+                self._leave_backlogged_siblings()
+
+    def _lenders_in_use(self) -> list[Sibling]:
+        return [each for each in self._source.table.groups.values() if each.lends and self._has_requests(each)]
+
+    def _leave_backlogged_siblings(self) -> None:
+        """The requests go home even if they must queue there, as they would have without siblings."""
+        healthy = [load for load in self._groups.router.groups.values() if not load.lifecycle.suspicions]
+        for sibling in self._lenders_in_use():
+            if sibling.offer.has_backlog and _makes_progress(sibling):
+                requests = self._dispatcher.requests_on(sibling.id, sibling.epoch)
+                going = [each for each in requests if self._may_go_home(each, healthy)]
+                self._take_back(going, sibling)
+
+    def _may_go_home(self, request: InFlight, own: Sequence[GroupLoad]) -> bool:
+        """One without a token stays: it may be about to crash the lender, and would leave without a strike."""
+        eligibility = self._dispatcher.eligibility
+        is_proven = request.entry.had_token and self._judge.standing(request) is Standing.FREE
+        loses_nothing = request.migrates_without_loss and eligibility.may_migrate(request)
+        return is_proven and loses_nothing and bool(eligibility.able_to_take(request, own))
 
     def _send_need(self) -> None:
         need = Need(self._groups.is_borrowing(), self._has_waiting_streams, self._batch_limit.requests)
@@ -383,8 +443,12 @@ class Borrower(Borrowing, RequestHooks):
 
     def _on_lender_recovered(self, channel: Channel) -> None:
         self._judge.on_recovery(channel.group, channel.epoch)
+        self._requeue_held()
+
+    def _requeue_held(self) -> None:
+        """They may no longer stay at home."""
         waiting = self._dispatcher.waiting
-        waiting.requeue([held.rid for held in waiting])  # they may no longer stay at home
+        waiting.requeue([held.rid for held in waiting])
 
     async def recall(self) -> None:
         """Take all requests back, as before a pause."""
@@ -428,6 +492,11 @@ def _limit_after(incident: Incident, failover: Failover[Any]) -> BatchSize:
         prefill_tokens = batch.running.prefill_tokens
         failed = BatchSize(prefill_tokens, failed.requests if prefill_tokens else batch.running.requests)
     return BatchSize(failed.prefill_tokens // 2, failed.requests // 2 if failed.requests > FLOOR_REQUESTS else 0)
+
+
+def _makes_progress(sibling: Sibling) -> bool:
+    offer = sibling.offer
+    return offer is not NO_OFFER and not offer.is_stalled and not offer.quiet_s
 
 
 def _is_in_prefill(request: InFlight) -> bool:

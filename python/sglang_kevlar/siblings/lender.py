@@ -38,7 +38,7 @@ from sglang_kevlar.siblings.protocol import (
     Withdrawal,
 )
 
-#: How often a borrower gets a changed offer: one whose own replica serves, and one that borrows.
+#: How often a borrower gets a changed offer: one that needs no lender, and one that borrows or still has loans.
 OFFER_INTERVAL_S, BORROWING_OFFER_INTERVAL_S = 1.0, 0.2
 #: A replica whose queue has not been empty for this long is full. Any request waits there for a step or two.
 BACKLOG_S = 0.5
@@ -108,6 +108,8 @@ class Lender(RequestHooks):
         self._stores_of = stores_of
         self._refusal = refusal
         self._server = server
+        #: A request may crash a frontend too. But if there are several, a borrower's next link may reach any of them.
+        self._frontend_id = "" if failover.journal.mark else secrets.token_hex(8)
         self.clients: list[Client] = []
         self._loans: dict[InFlight, Loan] = {}
         #: valid until the next poll
@@ -176,9 +178,11 @@ class Lender(RequestHooks):
         return self._groups.router.load_of(replica.group)
 
     def _takes_requests(self, replica: GroupLifecycle) -> bool:
-        has_backlog = clock.monotonic() - self._queued_since.get(replica, math.inf) >= BACKLOG_S
-        own_requests_wait = len(self._dispatcher.waiting) > len(self._dispatcher.trials)
-        return not (has_backlog or own_requests_wait or replica.suspicions)
+        return not (self._has_backlog(replica) or replica.suspicions)
+
+    def _has_backlog(self, replica: GroupLifecycle) -> bool:
+        has_queue = clock.monotonic() - self._queued_since.get(replica, math.inf) >= BACKLOG_S
+        return has_queue or len(self._dispatcher.waiting) > len(self._dispatcher.trials)
 
     def _streams_wait(self) -> bool:
         return any(client.has_key and client.need.has_waiting_streams for client in self.clients)
@@ -201,6 +205,7 @@ class Lender(RequestHooks):
             is_stalled=_makes_no_progress(replica),
             quiet_s=replica.watch.quiet.reported_s(clock.monotonic()),
             takes_kv=replica.features_off.isdisjoint(("kv-replication", "kv-promotion")),
+            has_backlog=self._has_backlog(replica),
         )
 
     # ---- which replica is lent -------------------------------------------------------------------------------------
@@ -250,7 +255,9 @@ class Lender(RequestHooks):
         places = self._load_of(replica).places
         limits = replica.known.limits
         weights_id = replica.identity.fingerprint
-        client.link.send(Replica(client.epoch, weights_id, limits, places, *self._stores_of(channel), self._server))
+        kv_format, stores = self._stores_of(channel)
+        instance = f"{self._frontend_id}/{replica.group}/{replica.epoch}"
+        client.link.send(Replica(client.epoch, weights_id, limits, places, kv_format, stores, self._server, instance))
 
     def _withdraw(self, client: Client, withdrawal: Withdrawal) -> None:
         if client.replica is not None or client.reason != withdrawal.reason:
@@ -271,7 +278,8 @@ class Lender(RequestHooks):
             return
         if now < client.offer_due_at and not _is_misleading(client.offer, replica, now):
             return
-        client.offer_due_at = now + (BORROWING_OFFER_INTERVAL_S if client.need.is_borrowing else OFFER_INTERVAL_S)
+        is_borrowing = client.need.is_borrowing or bool(client.requests)
+        client.offer_due_at = now + (BORROWING_OFFER_INTERVAL_S if is_borrowing else OFFER_INTERVAL_S)
         if (offer := self._offer_for(client, replica)) != client.offer:
             client.offer = offer
             client.link.send(offer)

@@ -130,6 +130,8 @@ class Replica(msgspec.Struct, frozen=True, tag="replica"):
     stores: Annotated[list[Short], Meta(max_length=MAX_RANKS)] = []
     #: the lender's `SiblingReport.server`
     server: ServerId = ""
+    #: With ``server``, equal on two links only if the replica has not failed in between.
+    instance: Short = ""
 
 
 class Offer(msgspec.Struct, frozen=True, tag="offer"):
@@ -146,6 +148,8 @@ class Offer(msgspec.Struct, frozen=True, tag="offer"):
     quiet_s: Count = 0
     #: whether the replica's stores take KV
     takes_kv: bool = False
+    #: whether requests wait for the replica, so that a borrower with a healthy one must take its requests home
+    has_backlog: bool = False
 
 
 class Failure(msgspec.Struct, frozen=True):

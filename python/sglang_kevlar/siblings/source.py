@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.evidence import FailureFacts
+from sglang_kevlar.core.evidence import EpochId, FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_limits import GroupLimits
@@ -39,6 +39,10 @@ IDLE_AFTER_S = 10.0
 REVIEW_INTERVAL_S = 1.0
 #: Limit of queued outputs. A frontend that exceeds it cannot keep up, and ends the link.
 MAX_WAITING = 65_536
+#: How often a link that has broken under requests is dialled again at once. What broke it may hit a handshake too.
+REDIALS = 3
+#: `Sibling.offer` until the first one of a replica has come
+NO_OFFER = Offer()
 
 
 @dataclass(frozen=True)
@@ -52,6 +56,21 @@ class Disconnect:
     is_own: bool = False
     #: whether the other process has exited without a word, which one of our requests may have caused
     is_crash: bool = False
+
+
+@dataclass
+class BrokenLink:
+    """A link has ended under requests. Only the next link can tell whether the lender's replica has failed."""
+
+    #: what was lent, and its epoch here
+    replica: Replica
+    epoch: int
+    #: whether the replica had stalled before
+    was_stalled: bool
+    failed_dials: int = 0
+
+    def was_to(self, replica: Replica) -> bool:
+        return (replica.server, replica.instance) == (self.replica.server, self.replica.instance)
 
 
 class Engine(Protocol):
@@ -88,8 +107,10 @@ class Sibling(KnownGroup):
         self.is_connected = False
         #: None while it lends nothing
         self.replica: Replica | None = None
-        self.offer = Offer()
+        self.offer = NO_OFFER
         self.channel: SiblingChannel | None = None
+        #: the last link to this address, until `Borrower` knows what has become of its replica
+        self.broken_link: BrokenLink | None = None
         #: why it lends nothing, and since when (monotonic time)
         self.reason = "connecting"
         self.unavailable_since = math.inf
@@ -163,6 +184,9 @@ class SiblingGroups(GroupSource):
         #: Set by `Borrower`: the wire ids on a group that an abort ends, and what follows a sibling's new offer.
         self.aborted_by: Callable[[Any, GroupLifecycle], list[str]]
         self.on_offer: Callable[[Sibling], None]
+        #: Also set by `Borrower`: whether requests run on a sibling, and what follows when its server has gone.
+        self.has_requests: Callable[[Sibling], bool]
+        self.on_server_gone: Callable[[EpochId], None]
         self._dial = dial
         #: addresses, the best holder of KV first
         self._wanted: list[str] = []
@@ -201,9 +225,12 @@ class SiblingGroups(GroupSource):
         missing = (address for address in self._wanted if address not in linked)
         free = [sibling for sibling in self.table.groups.values() if sibling.link is None]
         for sibling, address in zip(free, missing, strict=False):
-            sibling.address = address
-            sibling.name = address
-            sibling.link = self._dial(sibling)
+            self._connect(sibling, address)
+
+    def _connect(self, sibling: Sibling, address: str) -> None:
+        sibling.address = address
+        sibling.name = address
+        sibling.link = self._dial(sibling)
 
     def _drop(self, sibling: Sibling, loss: Loss) -> None:
         if sibling.link is not None:
@@ -229,12 +256,28 @@ class SiblingGroups(GroupSource):
             try:
                 output = self.engine.decode_output(message.payload) if isinstance(message, Output) else message
             except ValueError as error:
-                self.on_disconnected(sibling, Disconnect(f"its output cannot be read: {error}"))
+                self._reject(sibling, Disconnect(f"its output cannot be read: {error}"))
                 return
             if not sibling.channel.put(output):
-                self.on_disconnected(sibling, Disconnect("this frontend does not keep up with its outputs"))
+                self._reject(sibling, Disconnect("this frontend does not keep up with its outputs"))
 
     def on_disconnected(self, sibling: Sibling, disconnect: Disconnect) -> None:
+        """A lender closes the link of a borrower that was silent, which looks like the end of the lender's server."""
+        broken, address = sibling.broken_link, sibling.address
+        if sibling.replica is not None and self.has_requests(sibling):
+            broken = BrokenLink(sibling.replica, sibling.epoch, sibling.offer.is_stalled)
+        elif broken is not None:
+            broken.failed_dials += 1
+            if not broken.was_stalled and not sibling.is_connected:
+                self.on_server_gone((sibling.id, broken.epoch))
+        if broken is None or broken.failed_dials >= REDIALS:
+            self._reject(sibling, disconnect)
+            return
+        self._drop(sibling, _loss_after(disconnect, sibling))
+        sibling.broken_link = broken
+        self._connect(sibling, address)
+
+    def _reject(self, sibling: Sibling, disconnect: Disconnect) -> None:
         now, address = clock.monotonic(), sibling.address
         if disconnect.is_own:
             self.neighbours.on_own(address)
@@ -244,9 +287,7 @@ class SiblingGroups(GroupSource):
                 level = logging.INFO if disconnect.is_mismatch else logging.DEBUG
                 logger.log(level, "Sibling %s is not used: %s", address, disconnect.reason)
             self.neighbours.on_rejected(address, disconnect.reason, now, disconnect.is_mismatch)
-        may_be_our_fault = disconnect.is_crash or sibling.offer.is_stalled
-        kind: LossKind = "exit" if may_be_our_fault else "network"
-        self._drop(sibling, Loss(kind, disconnect.reason, now))
+        self._drop(sibling, _loss_after(disconnect, sibling))
         self._review_at = 0.0
 
     def _on_replica(self, sibling: Sibling, replica: Replica) -> None:
@@ -276,7 +317,7 @@ class SiblingGroups(GroupSource):
     def _end_epoch(self, sibling: Sibling, loss: Loss) -> None:
         sibling.replica = None
         sibling.channel = None
-        sibling.offer = Offer()
+        sibling.offer = NO_OFFER
         named = Loss(loss.kind, f"sibling {sibling.name}: {loss.cause}", loss.since, facts=loss.facts)
         self.act(self.table.ends(sibling, sibling.epoch, named, clock.monotonic()))
 
@@ -291,7 +332,13 @@ class SiblingGroups(GroupSource):
         """The lender's replica is not ours to restart, so this server only stops using it."""
         sibling = self.table.groups[order.group]
         if sibling.link is not None:
-            self.on_disconnected(sibling, Disconnect(order.cause))
+            self._reject(sibling, Disconnect(order.cause))
 
     def describe(self, group: Sibling) -> dict[str, Any]:
         return {"name": group.name}
+
+
+def _loss_after(disconnect: Disconnect, sibling: Sibling) -> Loss:
+    may_be_our_fault = disconnect.is_crash or sibling.offer.is_stalled
+    kind: LossKind = "exit" if may_be_our_fault else "network"
+    return Loss(kind, disconnect.reason, clock.monotonic())

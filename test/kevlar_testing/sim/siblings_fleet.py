@@ -112,6 +112,8 @@ class Fleet:
         #: how long a replica takes to restart, and that of a new pod to start
         self.restart_s = 40.0
         self.start_s = 0.0
+        #: whether a poison request ends all processes of a pod at once, as the OOM killer does under cgroup v2
+        self.containers_die_whole = False
         self.network = Network(self)
         #: all that there have been
         self.pods: list[Pod] = []
@@ -273,7 +275,8 @@ class Fleet:
     def on_poisoned(self, pod: Pod, request: ClientRequest, was_lent: bool) -> None:
         """The request is about to take the pod's replica down."""
         self.check(request.borrower in (None, pod), "a poison request has gone on after it took a lender down")
-        if was_lent:
+        may_be_retried = self.containers_die_whole and not (request.is_stream and request.has_token)
+        if was_lent and not may_be_retried:
             request.borrower = request.home
         request.victims.append(pod)
 

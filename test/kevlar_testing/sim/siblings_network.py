@@ -35,6 +35,10 @@ class End:
         self._incoming: deque[Any] = deque()
         self.is_closed = False
 
+    @property
+    def _pod(self) -> Pod | None:
+        return self._link.borrower if self is self._link.near else self._link.lender
+
     def send(self, message: Any) -> None:
         link = self._link
         if isinstance(message, Request):
@@ -44,6 +48,9 @@ class End:
             link.fleet.loop.call_later(link.latency_s, self.peer._arrive)
 
     def _arrive(self) -> None:
+        if self._pod is not None and self._pod.is_frontend_frozen:
+            self._link.fleet.loop.call_at(self._pod.frontend_frozen_until, self._arrive)
+            return
         message = self._incoming.popleft()
         if isinstance(message, Disconnect):
             self.fail(message)
@@ -81,6 +88,9 @@ class Link:
         lender = self.fleet.at(sibling.address)
         if lender is None or lender.is_terminating:
             self.near.fail(Disconnect("it refuses the connection"))
+        elif lender.is_frontend_frozen or self.borrower.is_frontend_frozen:
+            wakes_at = max(lender.frontend_frozen_until, self.borrower.frontend_frozen_until)
+            self.fleet.loop.call_at(wakes_at, self._connect, sibling)
         elif lender is self.borrower:
             self.near.fail(Disconnect("it is this server", is_own=True))
         elif lender.flags != self.borrower.flags:
@@ -124,6 +134,13 @@ class Network:
         for link in self._links:
             if pod in (link.borrower, link.lender):
                 link.cut()
+
+    def on_frontend_frozen(self, pod: Pod, seconds: float) -> None:
+        """The other end of each link closes it after --lease."""
+        for link in self._links if seconds > pod.args.lease else ():
+            if link.lender is not None and pod in (link.borrower, link.lender):
+                other = link.far if pod is link.borrower else link.near
+                self._fleet.loop.call_later(pod.args.lease, other.fail, Disconnect("it is silent"))
 
     def close_borrowers_of(self, pod: Pod) -> None:
         for link in self._links:

@@ -22,6 +22,7 @@ from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_messages import REQUEST_PLACES
 from sglang_kevlar.core.in_flight import Call
+from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import Event, GroupReady
 from sglang_kevlar.server import connections
 from sglang_kevlar.server.fleet import FleetPlugin
@@ -65,6 +66,16 @@ class Siblings(SiblingsPlugin):
         self.lender = self._lender
 
 
+class Freezer(RequestHooks):
+    """Stops the actor's loop while its frontend is frozen."""
+
+    def __init__(self, pod: Pod) -> None:
+        self._pod = pod
+
+    async def poll(self) -> None:
+        await self._pod.frontend_runs()
+
+
 class Pod(ControllersWorld):
     def __init__(self, fleet: Fleet, args: KevlarArgs, address: str, flags: str, is_broken: bool) -> None:
         """``flags``: pods lend only if these are equal. ``is_broken``: whether each decode step crashes."""
@@ -79,6 +90,8 @@ class Pod(ControllersWorld):
         self.is_gone = False
         self.is_unpaused = asyncio.Event()
         self.is_unpaused.set()
+        self.frontend_frozen_until = 0.0
+        self.actor.hooks.append(Freezer(self))
         #: when the replica was last seen down, stalled or drained
         self.unhealthy_at = self.loop.now
         #: by the id of each of their copies that has not ended
@@ -121,6 +134,14 @@ class Pod(ControllersWorld):
         return self.manager.gracefully_exit
 
     @property
+    def is_frontend_frozen(self) -> bool:
+        return self.loop.now < self.frontend_frozen_until
+
+    async def frontend_runs(self) -> None:
+        while self.is_frontend_frozen:
+            await asyncio.sleep(PASS_S)
+
+    @property
     def replica(self) -> PodReplica | None:
         replica = self.replicas.get(0)
         return None if replica is None or replica.is_over else replica
@@ -157,6 +178,8 @@ class Pod(ControllersWorld):
         """This request is about to take the replica down."""
         self.fleet.coverage["lent beside a poison request"] += sum(map(is_lent, self.replica.running))
         self.fleet.on_poisoned(self, self.fleet.requests[job.message.input_ids[0]], is_lent(job))
+        if self.fleet.containers_die_whole:
+            self.exit()
 
     # ---- the clients' side
 
@@ -166,6 +189,7 @@ class Pod(ControllersWorld):
         outcome = response.outcome
         await self._fleet_plugin.admit_call(None if is_warm_up else SimpleNamespace(scope={SCOPE_KEY: outcome}))
         await self.is_unpaused.wait()
+        await self.frontend_runs()
         if self.is_gone or self.is_terminating:
             outcome.fail(DISCONNECTED)
             return outcome
@@ -225,6 +249,13 @@ class Pod(ControllersWorld):
         self.outages[0] = self.loop.now, self.loop.now + seconds
         if self.replica is not None:
             self.replica.wake()
+
+    async def freeze_frontend(self, seconds: float) -> None:
+        """As while it parses an oversized request. Its replica runs on."""
+        async with self.actor.lock:
+            self.frontend_frozen_until = self.loop.now + seconds
+            self.fleet.network.on_frontend_frozen(self, seconds)
+            await self.frontend_runs()
 
     async def drain(self, seconds: float) -> None:
         await self.controllers.drain_group(0, 0.0)

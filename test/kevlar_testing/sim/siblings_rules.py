@@ -35,6 +35,13 @@ async def _streams(
     return requests
 
 
+def _lender_of(fleet: Fleet) -> Pod:
+    """The only pod that runs lent requests."""
+    replicas = (pod.replica for pod in fleet.alive() if pod.replica is not None)
+    (lender,) = (each.world for each in replicas if any(map(is_lent, (*each.queue, *each.running))))
+    return lender
+
+
 # ---- what a lender takes
 
 
@@ -73,6 +80,77 @@ async def long_stream_waits_for_kv(fleet: Fleet) -> None:
         await asyncio.sleep(1)
     assert fleet.loans[0] is stream, "a new request is lent while a stream waits"
     assert len(fleet.loans) > 1
+
+
+async def long_loans_fill_a_lender(fleet: Fleet) -> None:
+    borrower, lender = await _start(fleet, 2)
+    streams = await _streams(fleet, [borrower], fleet.engine.places, tokens=400)
+    borrower.kill_rank()
+    await asyncio.sleep(fleet.restart_s + 2 * REACTION_S)
+    assert borrower.actor.groups.count_borrowed() == len(streams), "loans leave a lender that has no queue"
+    fleet.send(own := fleet.new_request(4, 32), lender)
+    await fleet.until(lambda: own.error is not None, "the lender's own request ends")
+    assert own.longest_wait_s <= REACTION_S, "a lender's own request waits beside an idle borrower"
+    assert len(borrower.replica.running) == len(streams)
+
+
+# ---- broken links and lost lenders
+
+
+async def frontend_freezes_under_loans(fleet: Fleet, is_lenders: bool = False) -> None:
+    """More often than lenders may fail under a request, in a fleet that has other siblings to offer."""
+    borrower, *_ = await _start(fleet, 6, restart_s=26)
+    streams = await _streams(fleet, [borrower], 1 if is_lenders else 4, tokens=120)
+    borrower.kill_rank()
+    await asyncio.sleep(REACTION_S)
+    for _ in range(3):
+        await (_lender_of(fleet) if is_lenders else borrower).freeze_frontend(5)
+        await asyncio.sleep(REACTION_S)
+        assert borrower.actor.groups.count_borrowed() == len(streams), "loans are stranded beside healthy siblings"
+
+
+async def lender_is_lost_whole(fleet: Fleet) -> None:
+    """Neither request has sent its client a byte."""
+    borrower, *_ = await _start(fleet, 2, restart_s=30)
+    borrower.kill_rank()
+    await asyncio.sleep(GIVE_BACK_AFTER_S)
+    requests = [fleet.new_request(100, 32, is_stream=False, copies=2), fleet.new_request(10, 24_000)]
+    for request in requests:
+        fleet.send(request, borrower)
+        await asyncio.sleep(1)
+    assert {*fleet.loans} == {*requests} and not requests[1].has_token
+    _lender_of(fleet).exit()
+    await asyncio.sleep(REACTION_S)
+    assert not borrower.open_requests, "a request is kept from its router"
+
+
+async def poison_ends_whole_containers(fleet: Fleet, has_crashed_home: bool = False) -> None:
+    """A stream that has begun, or else a request that its router could retry, but that has crashed a rank at home.
+
+    Its crashes are too far apart for a trial.
+    """
+    borrower, *_ = await _start(fleet, 4, restart_s=40)
+    if not has_crashed_home:
+        borrower.kill_rank()
+    poison = fleet.send_poison(Poison("aborts", 1, survives=40), borrower, is_stream=not has_crashed_home)
+    await fleet.until(lambda: fleet.loans, "requests are lent")
+    fleet.containers_die_whole = True
+    await fleet.until(lambda: len({*poison.victims} - {borrower}) == 1, "a lender is lost")
+    await asyncio.sleep(fleet.restart_s / 2)
+    assert len({*poison.victims} - {borrower}) == 1, "a poison request has gone on after it took a lender down"
+    fleet.leave(poison)
+
+
+async def link_breaks_as_poison_hangs_the_lender(fleet: Fleet) -> None:
+    """The same replica is back on the link, but makes no progress."""
+    borrower, *_ = await _start(fleet, 3, restart_s=24)
+    borrower.kill_rank()
+    await asyncio.sleep(GIVE_BACK_AFTER_S)
+    poison = fleet.send_poison(Poison("hangs", None), borrower)
+    await fleet.until(lambda: poison.victims, "a lender hangs")
+    await borrower.freeze_frontend(borrower.args.lease + 0.5)
+    await fleet.until(lambda: borrower in poison.victims, "the request is tried at home")
+    fleet.leave(poison)
 
 
 # ---- crashes from load
@@ -236,13 +314,23 @@ async def open_ended_stream_needs_more_kv_than_is_spare(fleet: Fleet) -> None:
 
 
 async def links_break_under_a_stream(fleet: Fleet) -> None:
+    borrower, _ = await _start(fleet, 2, restart_s=200)
+    (stream,) = await _streams(fleet, [borrower], 1, tokens=400)
+    borrower.kill_rank()
+    while not borrower.is_healthy:
+        await asyncio.sleep(REACTION_S)
+        await borrower.freeze_frontend(borrower.args.lease + 1)
+    assert stream.loans > 2
+
+
+async def lenders_are_lost_under_a_stream(fleet: Fleet) -> None:
     """Its own replica is killed as often as --max-redirects allows, so it would not fail without siblings."""
-    borrower, *_ = await _start(fleet, 3, restart_s=30)
+    borrower, *_ = await _start(fleet, 4, restart_s=30)
     (stream,) = await _streams(fleet, [borrower], 1, tokens=40)
     borrower.kill_rank()
     for loans in (1, 2):
         await fleet.until(lambda: len(fleet.loans) == loans, "the stream is lent")  # noqa: B023
-        fleet.network.cut_links_of(borrower)
+        _lender_of(fleet).exit(is_silent=True)
     await asyncio.sleep(borrower.args.lease + 2 * REACTION_S)
     assert len(fleet.loans) == 2, "a request goes from one failed lender to the next"
     borrower.restart_s = lambda: 1.0
