@@ -21,7 +21,7 @@ BY_NAME = """
 ShadowCounters ranks to linked lag_tokens lag_ms token_bytes sent_tokens sent_bytes shadowed_tokens saved_tokens
   dropped_tokens resyncs store_tokens store_capacity_tokens inherited_tokens evicted_tokens rejected_frames lookups hits
   promoted_tokens promoted_ahead_tokens audited_blocks wrong_blocks scheduler_cpu_s running_tokens covered_tokens
-  checkpoint_bytes checkpoint_interval_tokens link_bytes_per_s link_limited
+  checkpoint_bytes checkpoint_interval_tokens link_bytes_per_s link_limited has_backlog
 Identity kind name host instance url certificate
 Configuration version upstream model model_digest tp pp dtype quantization kv_cache_dtype page_size context_length other
   flags
