@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 from unittest import mock
+
+import httpx
 
 from kevlar_testing.fakes.asgi_exchange import Exchange
 from kevlar_testing.fakes.scripted_http import (
@@ -27,6 +30,8 @@ from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
 from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
 from sglang_kevlar.runtime import launch_secret
 from sglang_kevlar.server.access import Keys
+from sglang_kevlar.server.admin_port import ExtraPort
+from sglang_kevlar.server.http_protocol import HttpProtocol
 
 MODE, REASON, UNPROTECTED = "x-kevlar-mode", "x-kevlar-relay-reason", "x-kevlar-unprotected"
 INFO = {"model_path": "m", "version": "1.0.1", "max_total_num_tokens": 1 << 20, "incremental_streaming_output": True}
@@ -135,6 +140,17 @@ class Router:
 
     async def ask(self, path: str, body: Any = None, method: str = "POST", **headers: str) -> Exchange:
         return await self.begin(path, body, method, **headers).end()
+
+    async def ask_by_socket(self, path: str, body: Any) -> httpx.Response:
+        """Only a stream to a real socket takes the direct path."""
+        listener = socket.create_server(("127.0.0.1", 0))
+        port = ExtraPort(self.app, [], [listener], http=HttpProtocol, log_config=None)
+        port.start()
+        try:
+            async with httpx.AsyncClient(timeout=20) as client:
+                return await client.post(f"http://127.0.0.1:{listener.getsockname()[1]}{path}", json=body)
+        finally:
+            await port.close()
 
     async def until_serving(self, count: int) -> None:
         await eventually(lambda: len(self.relay.serving()) >= count)

@@ -5,17 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-import socket
 from typing import Any
 
-import httpx
 import pytest
 
 from kevlar_testing.fakes.relay_world import CrashError, Router, count_to, counting, router, token_event, worker
 from kevlar_testing.fakes.scripted_http import CHUNKED, ReceivedRequest, Write, chunk
 from sglang_kevlar.router.relay import direct_path
-from sglang_kevlar.server.admin_port import ExtraPort
-from sglang_kevlar.server.http_protocol import HttpProtocol
 
 pytestmark = pytest.mark.gate
 
@@ -43,15 +39,7 @@ def erratic(tokens: int, seed: int):
 
 
 async def through_a_socket(ours: Router, body: dict[str, Any]) -> list[str]:
-    listener = socket.create_server(("127.0.0.1", 0))
-    port = ExtraPort(ours.app, [], [listener], http=HttpProtocol, log_config=None)
-    port.start()
-    try:
-        async with httpx.AsyncClient(timeout=20) as client:
-            url = f"http://127.0.0.1:{listener.getsockname()[1]}/generate"
-            return (await client.post(url, json=body)).text.split("\n\n")
-    finally:
-        await port.close()
+    return (await ours.ask_by_socket("/generate", body)).text.split("\n\n")
 
 
 def tokens_in(events: list[str]) -> list[int]:

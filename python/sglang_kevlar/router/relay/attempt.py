@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.carried_record import RECORD_HEADER
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.faults import Fault, FaultKind
@@ -22,9 +25,15 @@ from sglang_kevlar.router.relay.direct_path import DirectPath
 from sglang_kevlar.router.relay.http_request import response_headers
 from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.mode_report import ModeReport
+from sglang_kevlar.router.relay.record import CarriedRecord
 from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.resume import routes
-from sglang_kevlar.router.relay.resume.stream import CannotResumeError, RelayedStream, ResumeSettings
+from sglang_kevlar.router.relay.resume.stream import (
+    CannotResumeError,
+    RelayedStream,
+    ResumeSettings,
+    WorkerRefusedError,
+)
 from sglang_kevlar.router.relay.resume.transcript import TranscriptLostError
 from sglang_kevlar.router.relay.worker_client import WorkerClient, runs_model
 from sglang_kevlar.router.relay.worker_events import ERROR_EVENT, FaultGate, fault_in_body
@@ -35,6 +44,8 @@ from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError
 from sglang_kevlar.router.workers.worker_channel import NATIVE_PATH, ChannelTask, WorkerChannel
 from sglang_kevlar.server import response_marks
 from sglang_kevlar.server.midstream_errors import is_stream
+
+logger = logging.getLogger(__name__)
 
 #: A request that is not streamed shows no first token. It counts as prefilled once its worker answers a poll after
 #: this time. A worker whose scheduler has crashed answers none, but keeps its connections open for some seconds.
@@ -95,7 +106,8 @@ class RelayAttempt(ChannelTask):
                 await asyncio.wait([previous])  # it is cancelled, and must let go of the stream first
             self._response.on_congestion = lambda: worker.set_reading(not self._response.is_congested)
             self._response.on_congestion()
-            if self._entry.redirects and request.events:
+            needs_prefill = request.kv_holder != channel.group
+            if self._entry.redirects and request.events and needs_prefill:
                 priority = request.job.http.fields.get("priority")
                 await channel.admit_migrated(self.rid, request.prompt.tokens + request.events, priority)
             await self._run_with_resends()
@@ -150,9 +162,8 @@ class RelayAttempt(ChannelTask):
 
     async def _forward(self) -> None:
         request, http, facts = self._request, self._request.job.http, self._channel.server
-        if request.stream is not None:
-            request.stream.close()
-        request.stream, request.first_facts = None, facts
+        request.forget_stream()
+        request.stream, request.record, request.first_facts = None, None, facts
         presumed_prefill = None
         if http.is_streamed and http.method in (b"POST", b"PUT"):
             request.stream = routes.open_stream(http.path, http.body, http.fields, facts, self._context.settings)
@@ -161,10 +172,12 @@ class RelayAttempt(ChannelTask):
                 PRESUMED_PREFILL_S, self._channel.on_next_answer.append, self._presume_prefilled
             )
         body = http.body if request.stream is None else request.stream.first_body
+        if asks_record := request.stream is not None and facts.writes_records:
+            request.record = CarriedRecord(self._context.settings.budget)
         try:
-            exchange = self._worker.forward(body, request.job.is_idempotent, lambda: request.events)
+            exchange = self._worker.forward(body, request.job.is_idempotent, lambda: request.events, asks_record)
             async with exchange as (status, connection):
-                streams = is_stream({"headers": connection.headers}) or self._restore_stream_type(status, connection)
+                streams = self._is_stream(status, connection)
                 needs_prefill = status == 200 and pd_requests.wants_prompt_logprobs(http.path, http.fields)
                 prefilled = await self._worker.prefill.computed() if needs_prefill else None
                 if http.method == b"HEAD":
@@ -183,30 +196,35 @@ class RelayAttempt(ChannelTask):
                 presumed_prefill.cancel()
         self._finish()
 
-    def _restore_stream_type(self, status: int, connection: ServerConnection) -> bool:
-        """Returns whether the response is a stream whose ``Content-Type`` a proxy has removed."""
+    def _is_stream(self, status: int, connection: ServerConnection) -> bool:
+        """Restores the ``Content-Type`` of a stream, if a proxy has removed it."""
+        if is_stream({"headers": connection.headers}):
+            return True
         stream = self._request.stream
         if stream is None or status != 200:
             return False
         if any(name in (b"content-type", b"content-length") for name, _ in connection.headers):
-            return False
+            return _has_record(connection)  # which must not reach the client
         content_type = b"application/x-ndjson" if stream.event_end == b"\n" else b"text/event-stream"
         connection.headers.append((b"content-type", content_type))
         return True
 
     async def _forward_stream(self, connection: ServerConnection, stream: RelayedStream, prefilled: Any) -> None:
-        """``prefilled``: the prefill worker's response, if the events lack its log-probs."""
+        """Forward a stream from its start, or from where its record ends.
+
+        ``prefilled``: the prefill worker's response, if the events lack its log-probs.
+        """
         channel, entry, attempt, response = self._channel, self._entry, self._attempt, self._response
-        forward, write = stream.forward, self._write
-        migration = self._worker.migration
-        read_usage = None if migration is None else migration.reader(stream.path, stream.request)
+        forward, write, record = stream.forward, self._write, self._request.record
+        report = self._report_reader(stream)
 
         def take(events: bytes) -> None:
             if entry.attempt is not attempt:
                 return
-            if migration is not None and read_usage is not None:
-                read_usage(events)
-                events = migration.marked_events(events)
+            if record is not None:
+                record.count(events)
+            if report is not None:
+                events = report(events)
             if events := forward(events):
                 if not response.has_started:
                     self._start(200, connection, events)
@@ -226,9 +244,10 @@ class RelayAttempt(ChannelTask):
                 gate.marks += response_marks.LENGTH_HINTS
                 if stream.sends_faults_with_done:  # the direct path would not look for marks
                     return
-            if stream.is_verbatim and prefilled is None and migration is None:
+            if stream.is_verbatim and prefilled is None and report is None:
                 direct = DirectPath(self._request, attempt, channel, self._context.latency, forward, gate)
-                connection.bypass, self._request.unrecorded_events = direct.copy, direct.count_unrecorded
+                connection.bypass = direct.copy if record is None else direct.copy_without_record
+                self._request.unrecorded_events = direct.count_unrecorded
 
         # A refusal that the router expects is returned as the worker sends it, without the headers of relay mode.
         if stream.has_early_headers and not response.is_open and self._request.job.reason != "refused":
@@ -236,7 +255,9 @@ class RelayAttempt(ChannelTask):
         self._worker.event_end = stream.event_end
         consumer = take if prefilled is None else complete_and_take
         try:
-            await self._worker.give_events(connection, stream.path, consumer, lambda: entry.had_token, open_direct_path)
+            await self._worker.give_events(
+                connection, stream.path, consumer, lambda: entry.had_token, open_direct_path, record
+            )
         finally:
             self._request.unrecorded_events = int
             # The transcript of a request that has ended is freed.
@@ -244,6 +265,22 @@ class RelayAttempt(ChannelTask):
                 direct.flush()
         if not stream.is_complete:
             raise ConnectionError("the stream ended before its last event")
+
+    def _report_reader(self, stream: RelayedStream) -> Callable[[bytes], bytes] | None:
+        """What passes a worker's events through the report of a migration; None if that needs none of them."""
+        migration, record = self._worker.migration, self._request.record
+        if migration is None:
+            return None
+        if record is not None and self._response.has_started:
+            record.on_counts = migration.counts_reader()
+            return migration.marked_events if stream.path == NATIVE_PATH else None
+        read_usage = migration.reader(stream.path, stream.request)
+
+        def read_and_mark(events: bytes) -> bytes:
+            read_usage(events)
+            return migration.marked_events(events)
+
+        return read_and_mark
 
     async def _forward_opaque(self, status: int, connection: ServerConnection, streams: bool) -> None:
         """Forward a response that cannot be resumed. Unless it is a stream, it is held back until it is complete."""
@@ -321,16 +358,20 @@ class RelayAttempt(ChannelTask):
     def _headers(self, connection: ServerConnection) -> list[tuple[bytes, bytes]]:
         """Counts the response, unless the client has its headers already."""
         headers = [*response_headers(connection.headers, self._channel.http.url)]
+        if self._request.record is not None and self._request.stream is not None:  # the stream becomes shorter
+            headers = [header for header in headers if header[0] != b"content-length"]
         reason = None if self._response.is_open else self._request.job.reason
         if reason is not None and not (reason == "refused" and self._is_refusal):  # then both modes agree
-            headers += self._context.modes.relayed(reason, self._why_unprotected())
+            headers += self._context.modes.relayed(reason, self._why_unprotected(connection))
         return headers
 
-    def _why_unprotected(self) -> NoFailover | None:
+    def _why_unprotected(self, connection: ServerConnection) -> NoFailover | None:
         if self._entry.non_resumable_reason is not None:
             return "route"
         stream, facts = self._request.stream, self._channel.server
         why = None if stream is None or self._is_refusal else stream.why_unprotected(facts)
+        if why is not None and _has_record(connection) and self._context.settings.all_write_records():
+            return None
         return None if why == "replay" and facts.info.get("enable_deterministic_inference") else why
 
     def _presume_prefilled(self) -> None:
@@ -348,8 +389,36 @@ class RelayAttempt(ChannelTask):
                 raise CannotResumeError(f"{self._channel.http.url} serves another model: {difference}")
             self._worker.event_end = stream.event_end
             self._worker.on_marks = partial(self._context.failover.journal.add_marks, self._entry)
-            await stream.resume(self._worker, self)
+            if not await self._resume_from_record(stream):
+                await stream.resume(self._worker, self)
         self._finish()
+
+    async def _resume_from_record(self, stream: RelayedStream) -> bool:
+        """Have the worker continue the stream as if its connection had never broken. Returns False if it cannot."""
+        request, record = self._request, self._request.record
+        if record is None:
+            return False
+        if record.is_usable and self._channel.server.writes_records:
+            earlier_events = request.events
+            rest = self._worker.forward_with_record(stream.first_body, record, lambda: request.events - earlier_events)
+            try:
+                async with rest as connection:
+                    await self._forward_stream(connection, stream, None)
+                return True
+            except WorkerRefusedError as why:
+                await self._on_record_refused(str(why))
+        record.drop()  # it will lack the events of any other method
+        return False
+
+    async def _on_record_refused(self, why: str) -> None:
+        """A stream that has left a working worker for the sake of its record tries other workers, and then returns."""
+        request, origin = self._request, self._request.origin
+        logger.warning(
+            "Request %s cannot resume from its record on %s: %s", self._entry.rid, self._channel.http.url, why
+        )
+        may_return = origin is not None and origin.is_ready and not origin.is_stalled
+        if may_return and request.resumes_from_record and not request.is_exact_without_record:
+            await self._channel.recover(self.rid, faults.not_resumed(why))
 
     @property
     def redirects(self) -> int:
@@ -428,3 +497,7 @@ class RelayAttempt(ChannelTask):
         budget = self._request.budget
         if budget is not None and not budget.has_passed_on and not self._is_refusal:
             self._context.failover.retries.on_served(self._request, has_ended)
+
+
+def _has_record(connection: ServerConnection) -> bool:
+    return any(name == RECORD_HEADER for name, _ in connection.headers)

@@ -7,9 +7,11 @@ compiled language. Every other read takes the usual path, through the HTTP parse
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.carried_record import COUNTS_LINE_START, LINE_START
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
@@ -28,6 +30,10 @@ _DELTA_STARTS = {
     path: {len(b"%x" % size) + size + 4: b"%x\r\nevent: %b\n" % (size, name) for size in range(64, 512)}
     for path, name in (("/v1/messages", b"content_block_delta"), ("/v1/responses", b"response.output_text.delta"))
 }
+#: Matches an HTTP chunk with one event, and at most one line of a record, which has no meaning for the router.
+_match_carrying_chunk = re.compile(
+    rb"[0-9a-f]+\r\n((?!%b)%b.+\n|)((?:event: .+\n)?data: .+\n\n\r\n)" % (re.escape(COUNTS_LINE_START), LINE_START)
+).match
 #: Copied reads are recorded after each full second, and sooner if they have about this size.
 FLUSH_BYTES = 16 << 10
 
@@ -42,11 +48,12 @@ class DirectPath:
         "_copied",
         "_copied_at",
         "_delta_starts",
+        "_forward",
         "_gate",
         "_is_aligned",
         "_latency",
+        "_lines",
         "_marks",
-        "_record",
         "_request",
         "_response",
         "_usual_ends",
@@ -59,12 +66,12 @@ class DirectPath:
         attempt: Attempt,
         channel: WorkerChannel,
         latency: RollingLatency,
-        record: Callable[[bytes], object],
+        forward: Callable[[bytes], object],
         gate: FaultGate,
     ) -> None:
-        """``record`` gets the copied events. It must not change what the client gets (`RelayedStream.is_verbatim`)."""
+        """``forward`` records the copied events. It must not change them (`RelayedStream.is_verbatim`)."""
         self._request, self._response, self._attempt, self._channel = request, request.response, attempt, channel
-        self._latency, self._record, self._gate = latency, record, gate
+        self._latency, self._forward, self._gate = latency, forward, gate
         #: those of the response, which the usual path writes into it; one may be added at any time
         self._marks = request.entry.marks
         assert request.stream is not None
@@ -76,6 +83,8 @@ class DirectPath:
         self._is_aligned = False
         #: reads that the client has, and that are not recorded yet
         self._copied: list[bytes] = []
+        #: the lines of the stream's record that came with those
+        self._lines: list[bytes] = []
         #: monotonic time of the last output
         self._copied_at = 0.0
         #: `RollingLatency.waits` of the current second, and when that second ends
@@ -111,6 +120,23 @@ class DirectPath:
             self.flush()
         return True
 
+    def copy_without_record(self, data: bytes) -> bool:
+        """`copy` for a stream that carries a record."""
+        found = _match_carrying_chunk(data)
+        if found is not None and found.end() == len(data):
+            lines, event = found.groups()
+            chunks = b"%x\r\n%b" % (len(event) - 2, event)
+        else:
+            lines, chunks = _split_chunks(data)
+        if not chunks:
+            self._is_aligned = data.endswith(EVENT_AND_CHUNK_END)
+            self.flush()
+            return False
+        if not self.copy(chunks):
+            return False
+        self._lines.append(lines)
+        return True
+
     def _begin_batch(self, now: float) -> bool:
         """Whether the attempt is past its first token, not fenced, and has no events held back.
 
@@ -127,15 +153,34 @@ class DirectPath:
 
     def flush(self) -> None:
         """Record what was copied. Call this before the transcript is read."""
+        record = self._request.record
+        if self._lines and record is not None:
+            record.keep(b"".join(self._lines))
+            self._lines = []
         if not (copied := self._copied):
             return
         self._copied = []
         chunks = b"".join(copied)
         parts = chunks.split(b"\r\n")  # sizes and contents alternate, unless a proxy has added lines that end in CRLF
-        self._record(b"".join(parts[1::2] if len(parts) == 2 * len(copied) + 1 else _contents(chunks)))
+        events = b"".join(parts[1::2] if len(parts) == 2 * len(copied) + 1 else _contents(chunks))
+        self._forward(events)
+        if record is not None:
+            record.count(events)
         self._request.events += len(copied)
         self._request.waits_since = self._copied_at
         self._response.note_written(self._copied_at)
+
+
+def _split_chunks(data: bytes) -> tuple[bytes, bytes]:
+    """The lines of a record in a read, and its chunks without them. Both are empty unless all chunks are usual."""
+    lines, chunks, at = [], [], 0
+    while at < len(data):
+        if (found := _match_carrying_chunk(data, at)) is None:
+            return b"", b""
+        lines.append(found[1])
+        chunks.append(b"%x\r\n%b" % (len(found[2]) - 2, found[2]))
+        at = found.end()
+    return b"".join(lines), b"".join(chunks)
 
 
 def _contents(chunks: bytes) -> Iterator[bytes]:

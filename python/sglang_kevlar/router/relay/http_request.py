@@ -9,18 +9,21 @@ from urllib.parse import urlsplit, urlunsplit
 
 from starlette.types import Scope
 
+from sglang_kevlar.core.carried_record import RECORD_HEADER, RESUME_HEADER
 from sglang_kevlar.router.workers.client_request import HOP_BY_HOP_HEADERS, end_to_end
 
 Headers = Sequence[tuple[bytes, bytes]]
 
+#: A carried record is between the router and its workers. A client can neither ask for one nor supply one.
+_RECORD_HEADERS = frozenset([RECORD_HEADER, RESUME_HEADER])
 #: Hop-by-hop headers, and those that the router's HTTP server writes itself, as for CORS (--cors-allowed-origins).
-_OWN_HEADERS = frozenset(
+_OWN_HEADERS = _RECORD_HEADERS | frozenset(
     b"connection keep-alive transfer-encoding trailer date server access-control-allow-origin "
     b"access-control-allow-credentials access-control-expose-headers proxy-authenticate proxy-connection "
     b"upgrade".split()
 )
 #: The events of a compressed stream could not be recorded.
-_NOT_FORWARDED = HOP_BY_HOP_HEADERS | {b"accept-encoding"}
+_NOT_FORWARDED = HOP_BY_HOP_HEADERS | _RECORD_HEADERS | {b"accept-encoding"}
 #: the strings that a worker's pydantic models read as false
 _FALSE_STRINGS = ("false", "f", "no", "n", "off", "0")
 

@@ -45,6 +45,8 @@ class MigrationReport:
         self._usage = PromptUsage(0, None)
         #: whether that request reports its cached tokens by its end, at the latest
         self._will_report = False
+        #: whether the stream resumes from its record, so that its events have the usage of the first worker
+        self._is_from_record = False
         #: when the client got its next token; None until then
         self._resumed_at: float | None = None
         self._last_output_at: float | None = None
@@ -71,6 +73,17 @@ class MigrationReport:
 
         return read
 
+    def counts_reader(self) -> Callable[[int, int], None]:
+        """A function for the recomputed and restored tokens that a worker reports when it resumes from a record."""
+        self._will_report = self._is_from_record = True
+
+        def read(recomputed: int, restored: int) -> None:
+            self._usage = PromptUsage(recomputed + restored, restored)
+            self._entry.recomputed_tokens += recomputed
+            self._close_if_complete()
+
+        return read
+
     def read_body(self, body: bytes) -> None:
         """Read a response that is not streamed."""
         if self._is_counted:
@@ -88,7 +101,9 @@ class MigrationReport:
             return data
         for choice in filter(None, choices):
             counts = {"redirects": self._redirects}
-            if (usage := prompt_usage.of_meta_info(choice["meta_info"])) and usage.recomputed is not None:
+            if self._is_from_record:
+                counts["recomputed_tokens"] = self._entry.recomputed_tokens
+            elif (usage := prompt_usage.of_meta_info(choice["meta_info"])) and usage.recomputed is not None:
                 counts["recomputed_tokens"] = usage.recomputed if self._is_counted else 0
             response_marks.in_meta_info(choice["meta_info"], counts)
         return msgspec.json.encode(response)

@@ -20,6 +20,7 @@ from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate, ignores_eos
+from sglang_kevlar.router.relay.record import CarriedRecord
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, RelayedStream
 from sglang_kevlar.router.relay.resume.transcript import TranscriptLostError
 from sglang_kevlar.router.relay.withheld_abort import WithheldAbort
@@ -67,6 +68,8 @@ class RelayedRequest(InFlight):
         self._make_attempt = make_attempt
         #: records the response and resumes it; None unless the response is a stream of a route that can be resumed
         self.stream: RelayedStream | None = None
+        #: None unless the worker that began the response was asked for a record
+        self.record: CarriedRecord | None = None
         #: of the worker that began the response
         self.first_facts: ServerFacts | None = None
         #: the groups that were sent the request
@@ -105,17 +108,30 @@ class RelayedRequest(InFlight):
         return ContextNeed(least - self.prompt.tokens // 2, preferred)
 
     @property
+    def has_record(self) -> bool:
+        return self.record is not None and self.record.is_usable
+
+    @property
+    def resumes_from_record(self) -> bool:
+        """Whether it has a record, which any worker would take."""
+        return self.has_record and self.stream is not None and self.stream.settings.all_write_records()
+
+    @property
     def migrates_without_loss(self) -> bool:
         if self.job.http.fields.get("previous_response_id"):  # only its worker has stored that response
             return False
         if self.response.has_started:
-            return self.stream is not None and self.stream.is_recorded and self.stream.resumes_exactly_at_once
+            return self.resumes_from_record or self.is_exact_without_record
         return self.job.is_idempotent and not self.entry.had_token
+
+    @property
+    def is_exact_without_record(self) -> bool:
+        return self.stream is not None and self.stream.is_recorded and self.stream.resumes_exactly_at_once
 
     @property
     def resumes_reliably(self) -> bool:
         stream, facts = self.stream, self.first_facts
-        if stream is None or facts is None or stream.settings.exact_only:
+        if stream is None or facts is None or stream.settings.exact_only or self.resumes_from_record:
             return self.migrates_without_loss
         return stream.is_recorded and stream.why_unprotected(facts) is None
 
@@ -128,7 +144,7 @@ class RelayedRequest(InFlight):
     @property
     def may_be_sent_again(self) -> bool:
         if self.response.has_started:
-            return self.stream is not None and self.stream.is_recorded
+            return self.resumes_from_record or (self.stream is not None and self.stream.is_recorded)
         return self.job.is_idempotent and not self.job.http.fields.get("previous_response_id")
 
     def digest(self) -> bytes:
@@ -167,9 +183,15 @@ class RelayedRequest(InFlight):
         finally:
             self._release()
 
-    def _release(self) -> None:
+    def forget_stream(self) -> None:
+        """Free what was recorded."""
         if self.stream is not None:
             self.stream.close()
+        if self.record is not None:
+            self.record.drop()
+
+    def _release(self) -> None:
+        self.forget_stream()
         # `Dispatcher.refuse` reports its failure right after this call.
         asyncio.get_running_loop().call_soon(self._after_close)
 

@@ -83,7 +83,11 @@ class Relay(RequestHooks):
         self._expects_workers = args.service_discovery or bool(workers)
         budget = TranscriptBudget(args.relay_memory << 20)
         self.settings = ResumeSettings(
-            budget, args.moved_answers == "exact", args.hold_tool_calls, args.hold_structured_output
+            budget,
+            exact_only=args.moved_answers == "exact",
+            holds_tool_calls=args.hold_tool_calls,
+            holds_structured_output=args.hold_structured_output,
+            all_write_records=self._all_write_records,
         )
         self.modes = ModeReport(metrics, partial(coverage.coverage, self.settings))
         #: one probe runs at a time, because each does nothing once another one has succeeded
@@ -107,6 +111,10 @@ class Relay(RequestHooks):
         for channel in self._failover.groups.channels.values():
             if isinstance(channel, WorkerChannel):
                 yield channel.server.served_name
+
+    def _all_write_records(self) -> bool:
+        channels = self._failover.groups.channels.values()
+        return {each.server.writes_records for each in channels if isinstance(each, WorkerChannel)} == {True}
 
     def choose(self) -> WorkerChannel | None:
         """The worker for the current request, by --policy but without a look at the prompt; None if none serves."""

@@ -16,6 +16,7 @@ from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
+from sglang_kevlar.router.relay.record import ASK_HEADER, CarriedRecord
 from sglang_kevlar.router.relay.resume import routes
 from sglang_kevlar.router.relay.resume.stream import WorkerRefusedError
 from sglang_kevlar.router.relay.worker_events import FaultGate, WholeEvents
@@ -109,9 +110,11 @@ class WorkerClient:
         take: Callable[[bytes], bool | None],
         has_output: Callable[[], bool],
         on_gate: Callable[[FaultGate], None] = lambda _: None,
+        record: CarriedRecord | None = None,
     ) -> bool:
         """Pass a stream's whole events to ``take``, until that returns True. Returns whether it did.
 
+        ``record`` gets the lines that are between the events.
         An event that reports a fault is passed on only if the core decides so. Raises ResendError, FaultError, OSError.
         """
         channel = self._channel
@@ -135,12 +138,17 @@ class WorkerClient:
                 self.on_abort(event)
             deciding = asyncio.get_running_loop().create_task(decide(fault))
 
+        def feed_without_record(data: bytes) -> bool | None:
+            assert record is not None
+            events = record.strip(data)
+            return gate.feed(events) if events else None
+
         gate = FaultGate(path, channel.pairs is not None, take, on_fault, has_output)
         on_gate(gate)
         try:
             with channel.partial_events.buffer() as partial:
-                events = WholeEvents(self.event_end, gate.feed, partial, channel.partial_events)
-                ended = await connection.give(events.feed)
+                feed = gate.feed if record is None else feed_without_record
+                ended = await connection.give(WholeEvents(self.event_end, feed, partial, channel.partial_events).feed)
             return bool(ended or (gate.flush() if deciding is None else await deciding))
         except OSError:
             if deciding is None or not await deciding:
@@ -159,12 +167,33 @@ class WorkerClient:
 
     # ---- the client's own request --------------------------------------------------------------------------------
 
-    def forward(self, body: bytes, is_idempotent: bool, outputs: Callable[[], int]) -> Exchange:
+    def forward(self, body: bytes, is_idempotent: bool, outputs: Callable[[], int], asks_record: bool) -> Exchange:
         """Send the client's request with this ``body``. See `_exchange`."""
         http, headers = self._http, self._http.header_lines(self._channel.http.key is not None)
+        if asks_record:
+            headers += ASK_HEADER
         if not runs_model(http.method, http.path):
             self._channel.questions.add(self._rid)
         return self._exchange(http.method, http.path, http.target, headers, body, is_idempotent, outputs)
+
+    @asynccontextmanager
+    async def forward_with_record(
+        self, body: bytes, record: CarriedRecord, outputs: Callable[[], int]
+    ) -> AsyncIterator[ServerConnection]:
+        """Send the client's request again, and yield the connection with the rest of the stream that has ``record``.
+
+        Raises WorkerRefusedError before the block, and what `_exchange` and `check_status` raise.
+        """
+        http, (resume_headers, lines) = self._http, record.resume_request()
+        headers = http.header_lines(self._channel.http.key is not None) + resume_headers
+        exchange = self._exchange(http.method, http.path, http.target, headers, body, True, outputs, lines)
+        async with exchange as (status, connection):
+            if status == 500:  # the record may be the cause, and other methods need none
+                raise WorkerRefusedError(status, message_of(parsed(await connection.read()), status))
+            await self._expect_stream(http.path, status, connection)
+            if self._channel.expects_label(self._rid):  # replayed events have the first worker's label
+                await self._check_polled_label(connection)
+            yield connection
 
     # ---- the requests of a resume --------------------------------------------------------------------------------
 
@@ -204,9 +233,7 @@ class WorkerClient:
             exchange = self._exchange(b"POST", path, path.encode(), headers, encoded, True, lambda: outputs)
             try:
                 async with exchange as (status, connection):
-                    if status != 200 or is_document(connection):
-                        await self._channel.check_sender(path, status, content := await connection.read())
-                        await self._refused(status, parsed(content))
+                    await self._expect_stream(path, status, connection)
                     if path != NATIVE_PATH and self._channel.expects_label(self._rid):
                         await self._check_polled_label(connection)
                     if await self.give_events(connection, path, take_if_current, lambda: outputs > 0):
@@ -215,6 +242,11 @@ class WorkerClient:
             except ResendError:
                 if outputs:  # only a new resume knows what the client lacks now
                     raise
+
+    async def _expect_stream(self, path: str, status: int, connection: ServerConnection) -> None:
+        if status != 200 or is_document(connection):
+            await self._channel.check_sender(path, status, content := await connection.read())
+            await self._refused(status, parsed(content))
 
     async def _check_polled_label(self, connection: ServerConnection) -> None:
         """For a stream whose events have no weight version: hold its first output back, and ask the worker."""
@@ -250,6 +282,7 @@ class WorkerClient:
         body: bytes,
         is_idempotent: bool,
         outputs: Callable[[], int],
+        before_body: bytes = b"",
     ) -> AsyncIterator[tuple[int, ServerConnection]]:
         """Like `WorkerHttp.exchange`, with a DP rank and a prefill worker if this worker needs them.
 
@@ -286,6 +319,7 @@ class WorkerClient:
                 stack.enter_context(channel.watching(self._rid, outputs, _streams_each_token(self._http), rank))
             # If an idle connection breaks, the client sends the request again, with an id that the worker may have.
             reuses_connection = is_idempotent and not has_rid
+            body = before_body + body
             exchange = channel.http.exchange(method, target, headers, body, self._on_sending, reuses_connection)
             status, connection = await stack.enter_async_context(exchange)
             self._connections.add(connection)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, TypeAlias, cast
 
+from sglang_kevlar.core import carried_record
 from sglang_kevlar.core.group_lifecycle import WorkerType
 from sglang_kevlar.core.group_limits import GroupLimits
 from sglang_kevlar.router.workers.probe import ServerInfo, UnusableWorkerError, served_name
@@ -61,6 +62,11 @@ class ServerFacts:
     @property
     def is_before_1_0(self) -> bool:
         return self.version.startswith("0.")
+
+    @cached_property
+    def writes_records(self) -> bool:
+        """Whether its streams can carry a record (`core.carried_record`). Not with PD disaggregation."""
+        return self.info.get(carried_record.OFFER_FIELD) == carried_record.VERSION and not self.worker_type
 
     @cached_property
     def limits(self) -> GroupLimits:

@@ -31,6 +31,8 @@ _REQUESTS: dict[str, tuple[dict[str, Any], ...]] = {
 
 def coverage(settings: ResumeSettings) -> dict[str, dict[str, str]] | None:
     """By route and by the part in which a stream is cut: "resumes" or "replay". None until the probe has ended."""
+    if settings.all_write_records():
+        return {path: dict.fromkeys(("text", "tools", "schema"), "resumes") for path in _REQUESTS}
     if (facts := settings.probed) is None:
         return None
 

@@ -93,6 +93,8 @@ class ResumeSettings:
     holds_tool_calls: bool = False
     #: --hold-structured-output: the same for content under a grammar
     holds_structured_output: bool = False
+    #: Whether all workers resume a stream from its record. Only then does the router rely on a record in advance.
+    all_write_records: Callable[[], bool] = lambda: False
     #: the worker whose model and parsers the following fields describe; None until a `probe` has ended
     probed: ServerFacts | None = None
     #: None unless the chat route continues reasoning, and content after it, from a text with these markers

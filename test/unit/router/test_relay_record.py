@@ -1,0 +1,267 @@
+"""The router carries the record of a stream from pod to pod, and shows it to no client. The pods are mocks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import zlib
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from kevlar_testing.fakes.relay_world import (
+    UNPROTECTED,
+    CrashError,
+    Router,
+    count_to,
+    counting,
+    eventually,
+    respond_with,
+    router,
+    token_event,
+    tokens_of,
+    worker,
+)
+from kevlar_testing.fakes.scripted_http import CHUNKED, ReceivedRequest, ScriptedHttpServer, Write, chunk
+from sglang_kevlar.core import carried_record
+from sglang_kevlar.core.carried_record import COUNTS_LINE_START, KEEP_ALIVE_LINE, VOID_LINE, ResumePoint
+from sglang_kevlar.router.relay import direct_path
+from sglang_kevlar.router.relay.record import CarriedRecord
+from sglang_kevlar.router.relay.resume import sse
+from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
+
+pytestmark = [pytest.mark.gate, pytest.mark.io]
+
+CHAT, TOKENS = "/v1/chat/completions", 60
+RECORD, RESUME = carried_record.RECORD_HEADER.decode(), carried_record.RESUME_HEADER.decode()
+OFFER = {carried_record.OFFER_FIELD: carried_record.VERSION}
+HEAD = CHUNKED.replace(b"\r\n\r\n", b"\r\n%b: 1\r\n\r\n" % carried_record.RECORD_HEADER)
+#: Without a record, only a replay resumes this.
+GRAMMAR = {"messages": [{"role": "user", "content": "hi"}], "regex": "[0-9 ]+", "temperature": 0, "stream": True}
+
+
+def chat_events(kind: str = "content") -> list[bytes]:
+    def event(delta: dict[str, Any], reason: str | None = None) -> bytes:
+        choice = {"index": 0, "delta": delta, "finish_reason": reason, "matched_stop": None}
+        return sse.encode({"id": "chat-1", "choices": [choice]})
+
+    values = {"content": lambda n: f" {n}", "tool_calls": lambda n: [{"index": 0, "function": {"arguments": f"{n}"}}]}
+    return [*(event({kind: values[kind](n)}) for n in range(TOKENS)), event({}, "stop"), sse.DONE]
+
+
+def typed_events(delta: str, last: str) -> list[bytes]:
+    deltas = (sse.encode({"type": delta, "delta": f"the text of token {n}"}, delta) for n in range(TOKENS))
+    return [*deltas, sse.encode({"type": last}, last)]
+
+
+EVENTS = {
+    CHAT: chat_events(),
+    "/v1/completions": [*(sse.encode({"choices": [{"text": f" {n}"}]}) for n in range(TOKENS)), sse.DONE],
+    "/v1/messages": typed_events("content_block_delta", "message_stop"),
+    "/v1/responses": typed_events("response.output_text.delta", "response.completed"),
+    "/api/chat": [b'{"n": %d, "done": %b}\n' % (n, b"true" if n == TOKENS else b"false") for n in range(TOKENS + 1)],
+}
+GENERATED = [*(token_event(n + 1, n, n == TOKENS - 1) for n in range(TOKENS)), sse.DONE]
+
+
+@dataclass
+class Pod:
+    """Its record has one line for each event, with that event's position."""
+
+    events: list[bytes]
+    #: the position before which it crashes, or else waits for `proceed`
+    stops_at: int | None = None
+    proceed: asyncio.Event | None = None
+    #: the status with which it refuses any record
+    refusal: int = 0
+    voids_at: int | None = None
+    #: how it writes the chunks: alone, joined with the next, or cut, as a busy router or a proxy gets them
+    seed: int = 0
+
+    async def __call__(self, asked: ReceivedRequest, write: Write) -> None:
+        if RECORD not in asked.headers:
+            script = counting() if asked.path in ("/generate", "/v1/detokenize") else respond_with(400)
+            return await script(asked, write)
+        start = self._resumed_at(asked) if RESUME in asked.headers else 0
+        if start is None:
+            return await respond_with(self.refusal or 409, headers=b"%b: 1\r\n" % RESUME.encode())(asked, write)
+        is_sse = self.events[0].endswith(b"\n\n")
+        await write(HEAD if is_sse else HEAD.replace(b"text/event-stream", b"application/x-ndjson"))
+        chance, pending = random.Random(self.seed), b""
+        for position in range(start, len(self.events)):
+            if position == self.stops_at:
+                await write(pending)
+                pending = b""
+                await self._stop()
+            data = (VOID_LINE if position == self.voids_at else b"k:%d\n" % position) + self.events[position]
+            if start and position == start:
+                data = COUNTS_LINE_START + b"3 97\n" + data
+            elif chance.random() < 0.1:
+                pending += chunk(KEEP_ALIVE_LINE) + chunk(b": from a proxy\n\n") * is_sse
+            pending += chunk(data[:3]) + chunk(data[3:]) if chance.random() < 0.1 else chunk(data)
+            end = chance.choices([len(pending), 0, chance.randrange(len(pending))], [7, 2, 1])[0]
+            await write(pending[:end])
+            pending = pending[end:]
+            await asyncio.sleep(0.001)
+        await write(pending + b"0\r\n\r\n")
+
+    async def _stop(self) -> None:
+        if self.proceed is None:
+            await asyncio.sleep(0.02)
+            raise CrashError
+        await self.proceed.wait()
+
+    def _resumed_at(self, asked: ReceivedRequest) -> int | None:
+        """None unless the router has passed on the first events, and has kept the line of each, once and in order."""
+        point = ResumePoint.parse(asked.headers[RESUME].encode())
+        assert isinstance(json.loads(asked.body[point.record_bytes :]), dict)
+        lines = asked.body[: point.record_bytes].replace(KEEP_ALIVE_LINE, b"").split()
+        passed_on = b"".join(self.events[: len(lines)])
+        is_whole = lines == [b"k:%d" % position for position in range(len(lines))]
+        is_proven = (len(passed_on), zlib.crc32(passed_on)) == (point.event_bytes, point.event_crc)
+        return len(lines) if is_whole and is_proven and not self.refusal else None
+
+
+@asynccontextmanager
+async def fleet(first: Callable, *others: Callable, **flags: Any) -> AsyncIterator[tuple[Router, list[Any]]]:
+    """A script that is no `Pod` is an unmodified worker. The first request goes to ``first``."""
+    async with AsyncExitStack() as stack:
+        workers: list[ScriptedHttpServer] = [
+            await stack.enter_async_context(worker(script, **(OFFER if isinstance(script, Pod) else {})))
+            for script in (first, *others)
+        ]
+        ours = await stack.enter_async_context(router(*workers, policy="round_robin", **flags))
+        yield ours, workers
+        await eventually(lambda: ours.relay.settings.budget.used_bytes == 0)
+
+
+def in_turn(*pods: Pod) -> list[Pod]:
+    """Pods that behave as the next of ``pods``, in whichever order the router chooses them."""
+    waiting = iter(pods)
+
+    class NextPod(Pod):
+        async def __call__(self, asked: ReceivedRequest, write: Write) -> None:
+            await (next(waiting) if RECORD in asked.headers else pods[-1])(asked, write)
+
+    return [NextPod([]) for _ in pods]
+
+
+def resumes(pod: ScriptedHttpServer) -> int:
+    return sum(RESUME in asked.headers for asked in pod.asked)
+
+
+async def failovers(ours: Router) -> list[dict[str, Any]]:
+    return (await ours.ask("/kevlar/status", method="GET")).json()["failovers"]
+
+
+@pytest.mark.parametrize("path", EVENTS)
+async def test_a_stream_survives_two_pods_in_turn_unchanged_and_unmarked(path, monkeypatch):
+    copied, copy = [], direct_path.DirectPath.copy
+    monkeypatch.setattr(direct_path.DirectPath, "copy", lambda *call: copied.append(copy(*call)) or copied[-1])
+    events = EVENTS[path]
+    async with fleet(*in_turn(Pod(events, 20), Pod(events, 40, seed=1), Pod(events, seed=2))) as (ours, _):
+        response = await ours.ask_by_socket(path, GRAMMAR)
+        reported = [(each["recomputed_tokens"], each["restored_tokens"]) for each in await failovers(ours)]
+    assert response.content == b"".join(events)
+    assert not {RECORD, RESUME, UNPROTECTED} & set(response.headers)
+    assert reported == [(3, 97), (3, 97)]
+    assert any(copied) or path == "/api/chat"
+
+
+async def test_generate_reports_the_counts_of_the_pods_that_resumed_it():
+    async with fleet(*in_turn(Pod(GENERATED, 20), Pod(GENERATED, 40), Pod(GENERATED))) as (ours, _):
+        response = await ours.ask("/generate", count_to(TOKENS))
+    *_, last, _ = sse.decode(response.body)
+    assert tokens_of(response) == [*range(1, TOKENS + 1)]
+    assert last["meta_info"]["kevlar"] == {"redirects": 2, "recomputed_tokens": 6}
+
+
+@pytest.mark.parametrize(
+    "pods",
+    [
+        pytest.param([Pod(GENERATED, 20), Pod(GENERATED, refusal=409)], id="refused"),
+        pytest.param([Pod(GENERATED, 20), Pod(GENERATED, refusal=500)], id="it breaks the endpoint"),
+        pytest.param([Pod(GENERATED, 20), Pod(GENERATED, refusal=413)], id="too large for a proxy"),
+        pytest.param([Pod(GENERATED, 20, voids_at=10), Pod(GENERATED)], id="void"),
+        pytest.param([Pod(GENERATED, 20), counting()], id="to an unmodified worker"),
+        pytest.param([counting(20), Pod(GENERATED)], id="from an unmodified worker"),
+    ],
+)
+async def test_a_stream_whose_record_is_of_no_use_resumes_as_any_other(pods):
+    async with fleet(*pods) as (ours, workers):
+        response = await ours.ask("/generate", count_to(TOKENS))
+    assert tokens_of(response) == [*range(1, TOKENS + 1)]
+    assert json.loads(workers[1].asked[-1].body)["input_ids"] == [*range(21)]
+    unmodified = [each for each, script in zip(workers, pods, strict=True) if not isinstance(script, Pod)]
+    assert not any(RECORD in asked.headers for each in unmodified for asked in each.asked)
+
+
+async def test_a_record_is_not_used_after_another_method_has_written_events():
+    class RefusesAndCrashes(Pod):
+        async def __call__(self, asked: ReceivedRequest, write: Write) -> None:
+            is_fallback = RECORD not in asked.headers
+            await (counting(10)(asked, write) if is_fallback else respond_with(409)(asked, write))
+
+    async with fleet(Pod(GENERATED, 20), RefusesAndCrashes([])) as (ours, _), worker(Pod(GENERATED), **OFFER) as late:
+        response = await ours.begin("/generate", count_to(TOKENS)).until(lambda got: len(got.events) >= 30)
+        await ours.ask("/workers", {"url": late.url})
+        assert tokens_of(await response.end()) == [*range(1, TOKENS + 1)]
+
+
+async def test_a_client_can_neither_ask_for_a_record_nor_supply_one():
+    async with fleet(Pod(GENERATED)) as (ours, (pod,)):
+        headers = {RECORD: "1", RESUME: "4 0 0"}
+        streamed = await ours.ask("/generate", count_to(TOKENS), **headers)
+        await ours.ask("/generate", count_to(TOKENS) | {"stream": False}, **headers)
+        await ours.ask("/unknown", GRAMMAR, **headers)
+    assert streamed.body == b"".join(GENERATED) and RECORD not in streamed.headers
+    assert [asked.headers.keys() & headers for asked in pod.asked] == [{RECORD}, set(), set()]
+
+
+async def test_a_mixed_fleet_does_not_count_a_record_as_protection():
+    async with fleet(Pod(EVENTS[CHAT]), counting()) as (ours, _):
+        assert (await ours.ask(CHAT, GRAMMAR)).headers[UNPROTECTED] == "replay"
+
+
+async def test_held_tool_calls_survive_the_loss_of_their_pod():
+    events, request = chat_events("tool_calls"), GRAMMAR | {"tools": [{"function": {"name": "f"}}]}
+    events.insert(0, chat_events()[0])
+    async with fleet(Pod(events, 20), Pod(events), hold_tool_calls=True) as (ours, _):
+        assert (await ours.ask(CHAT, request)).body == b"".join(events)
+
+
+async def test_a_client_that_reads_nothing_during_the_loss_gets_the_whole_stream():
+    events = [event.replace(b"chat-1", b"x" * 4000) for event in EVENTS[CHAT]]
+    async with fleet(Pod(events, 40, asyncio.Event()), Pod(events)) as (ours, (first, second)):
+        response = ours.begin(CHAT, GRAMMAR, read=1)
+        await eventually(lambda: any(channel.paused for channel in ours.relay.serving()))
+        first.crash()
+        await eventually(lambda: resumes(second))
+        response.read(10_000)
+        assert (await response.end()).body == b"".join(events)
+
+
+@pytest.mark.parametrize("refusal", [0, 409], ids=["accepted", "refused"])
+async def test_a_drain_moves_a_stream_with_its_record_or_leaves_it_exact(refusal):
+    events, proceed = EVENTS[CHAT], asyncio.Event()
+    async with fleet(Pod(events, 20, proceed), Pod(events, refusal=refusal)) as (ours, (first, second)):
+        response = await ours.begin(CHAT, GRAMMAR).until(lambda got: len(got.events) == 20)
+        await ours.core.drain_group(0, 0)
+        await eventually(lambda: resumes(first if refusal else second))
+        proceed.set()
+        assert (await response.end()).body == b"".join(events)
+    assert (resumes(first), resumes(second)) == (1 if refusal else 0, 1)
+
+
+async def test_records_count_against_the_memory_limit_and_leave_half_of_it_to_transcripts():
+    budget = TranscriptBudget(1000)
+    first, second = CarriedRecord(budget), CarriedRecord(budget)
+    line = b"k:%b\n" % (b"x" * 297)
+    assert first.strip(line + sse.DONE) == sse.DONE
+    assert (first.is_usable, budget.used_bytes) == (True, 300)
+    assert second.strip(line + sse.DONE) == second.strip(b"k:1\n" + sse.DONE) == sse.DONE
+    assert (second.is_usable, budget.used_bytes) == (False, 300)
