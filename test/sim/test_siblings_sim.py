@@ -49,7 +49,7 @@ each_scenario = pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenar
 
 def check_is_never_worse(scenario: scenarios.Sized, size: int, seed: int, router: Router) -> int:
     """Returns how often a request was lent."""
-    ours, alone = scenarios.compare(scenario, size, seed, router)
+    ours, alone, _, _ = scenarios.compare(scenario, size, seed, router)
     assert ours.requests == alone.requests
     assert ours.failed <= alone.failed, "more requests fail than without siblings"
     assert ours.failed + ours.stalled <= alone.failed + alone.stalled, "more would fail if clients had timeouts"

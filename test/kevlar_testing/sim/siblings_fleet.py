@@ -74,6 +74,9 @@ class ClientRequest:
     victims: list[Pod] = field(default_factory=list)
     home: Pod | None = None
     borrower: Pod | None = None
+    #: whether it has been at a pod without a healthy replica, and at one that ran lent requests
+    has_met_outage: bool = False
+    has_met_loans: bool = False
 
     def on_progress(self, now: float) -> None:
         self.longest_wait_s = max(self.longest_wait_s, now - self.progressed_at)
@@ -93,6 +96,8 @@ class Result:
     #: how many pods each poison request has taken down
     poisoned_pods: list[int]
     coverage: Counter[str]
+    #: in the order in which they were sent, which is the same with and without siblings
+    clients: list[ClientRequest] = field(repr=False)
 
     @property
     def failed(self) -> int:
@@ -183,6 +188,7 @@ class Fleet:
             for pod in self.alive():
                 if not pod.is_healthy:
                     pod.unhealthy_at = self.loop.now
+                pod.mark_clients()
                 if pod.siblings is not None:
                     pod.siblings.source.neighbours.on_lookup(listed, pod.address, self.loop.now)
             await asyncio.sleep(1)
@@ -240,6 +246,7 @@ class Fleet:
             tried.add(address)
             if (pod := self.at(address)) is not None:
                 request.home = pod
+                request.has_met_outage |= not pod.is_healthy
                 outcome = await pod.serve(request)
                 if (failure := outcome.failure) is None:
                     return ""
@@ -296,7 +303,7 @@ class Fleet:
         stalled = sum(not each.error and each.longest_wait_s > STALL_S for each in ordinary)
         load_crashes = sum(pod.load_crashes for pod in self.pods)
         victims = [len({*each.victims}) for each in poisons]
-        return Result(len(ordinary), errors, stalled, load_crashes, victims, self.coverage)
+        return Result(len(ordinary), errors, stalled, load_crashes, victims, self.coverage, ordinary)
 
     def close(self) -> None:
         for pod in self.pods:

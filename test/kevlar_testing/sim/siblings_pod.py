@@ -226,6 +226,13 @@ class Pod(ControllersWorld):
                 self.fleet.check(received == response_of(request.number, request.tokens), "a response has other tokens")
                 self._end_copy(rid)
 
+    def mark_clients(self) -> None:
+        has_loans = self.replica is not None and any(map(is_lent, self.replica.running))
+        has_outage = not self.is_healthy
+        for response in self._responses.values():
+            response.request.has_met_outage |= has_outage
+            response.request.has_met_loans |= has_loans
+
     def delivered_text(self, rid: str) -> str:
         return "x" * len(self._responses[rid].tokens[rid])
 

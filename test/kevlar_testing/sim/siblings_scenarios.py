@@ -6,10 +6,12 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
+from statistics import fmean
+from typing import NamedTuple
 
 from kevlar_testing.sim.controllers_replica import LoadFault, Poison
 from kevlar_testing.sim.load_scheduler import Engine
-from kevlar_testing.sim.siblings_fleet import Fleet, Result, Router, play_fleet
+from kevlar_testing.sim.siblings_fleet import ClientRequest, Fleet, Result, Router, play_fleet
 from kevlar_testing.sim.siblings_pod import Pod
 from sglang_kevlar.core.batch_sizes import BatchSize
 
@@ -63,6 +65,38 @@ async def crashes_from_load(fleet: Fleet, size: int) -> None:
 
     _strike(fleet, pods, 0.05, burst)
     await fleet.arrive(0.4, CALM_S + FAULTS_S + fleet.restart_s / 2, (32, 128, 128))
+
+
+async def _crashes_and_then(fleet: Fleet, size: int, share: float, fault: Callable[[Pod], object]) -> None:
+    """While a fifth of the pods restart, ``fault`` happens to this share of all pods."""
+    pods = await fleet.start(size)
+    _strike(fleet, pods, 0.2, lambda pod: pod.is_gone or pod.kill_rank())
+    _strike(fleet, pods, share, lambda pod: fleet.loop.call_later(FAULTS_S / 2, fault, pod))
+    await fleet.arrive(0.5, CALM_S + FAULTS_S + fleet.restart_s / 2)
+
+
+async def pauses(fleet: Fleet, size: int) -> None:
+    """Frontends stop for longer than --lease, so their links are closed."""
+    await _crashes_and_then(fleet, size, 0.5, lambda pod: fleet.spawn(pod.freeze_frontend(5)))
+
+
+async def lost_lenders(fleet: Fleet, size: int) -> None:
+    """Whole pods are lost, some with their nodes."""
+    await _crashes_and_then(fleet, size, 0.1, lambda pod: pod.exit(is_silent=fleet.random.random() < 0.3))
+
+
+async def long_loans(fleet: Fleet, size: int) -> None:
+    """The pods that crash are nearly full of streams that outlast the restart."""
+    fleet.restart_s = 30.0
+    pods = await fleet.start(size)
+
+    def fill_and_kill(pod: Pod) -> None:
+        for _ in range(fleet.engine.places - 1):
+            fleet.send(fleet.new_request(200, 320), pod)
+        fleet.loop.call_later(5, pod.kill_rank)
+
+    _strike(fleet, pods, 0.2, fill_and_kill)
+    await fleet.arrive(0.6, CALM_S + FAULTS_S + 1.5 * fleet.restart_s)
 
 
 async def _roll_out(fleet: Fleet, old: list[Pod], flags: str, is_broken: bool = False) -> None:
@@ -142,9 +176,57 @@ async def mixed_faults(fleet: Fleet, size: int) -> None:
 Sized = Callable[[Fleet, int], Awaitable[None]]
 
 
-def compare(scenario: Sized, size: int, seed: int, router: Router) -> tuple[Result, Result]:
-    """Returns the results with and without siblings."""
+class Waits(NamedTuple):
+    """Of each request's longest wait for a token, in seconds."""
+
+    mean_s: float
+    p99_s: float
+    max_s: float
+
+    @classmethod
+    def of(cls, requests: list[ClientRequest]) -> Waits:
+        waits = sorted(each.longest_wait_s for each in requests) or [0.0]
+        return cls(fmean(waits), waits[int(0.99 * len(waits))], waits[-1])
+
+    def __str__(self) -> str:
+        return f"mean {self.mean_s:.2f} s, p99 {self.p99_s:.1f} s, max {self.max_s:.1f} s"
+
+
+class Clients(NamedTuple):
+    """The same requests with and without siblings. Only those count that are complete in both fleets."""
+
+    count: int
+    ours: Waits
+    alone: Waits
+
+    @classmethod
+    def of(cls, pairs: list[tuple[ClientRequest, ClientRequest]]) -> Clients:
+        return cls(len(pairs), Waits.of([ours for ours, _ in pairs]), Waits.of([alone for _, alone in pairs]))
+
+    def __str__(self) -> str:
+        return f"{self.count} requests; with: {self.ours}; without: {self.alone}"
+
+
+class Comparison(NamedTuple):
+    ours: Result
+    alone: Result
+    #: the requests that have met an outage in either fleet, and those of the rest that have run beside loans
+    borrowers: Clients
+    lenders: Clients
+
+
+def compare(scenario: Sized, size: int, seed: int, router: Router) -> Comparison:
     sized = partial(scenario, size=size)
     ours, alone = (play_fleet(sized, seed, router, has_siblings) for has_siblings in (True, False))
     print(f"{scenario.__name__}, {size} pods, seed {seed}, {router}\n  with    {ours}\n  without {alone}")
-    return ours, alone
+    borrowers, lenders = [], []
+    for pair in zip(ours.clients, alone.clients, strict=True):
+        if any(each.error != "" for each in pair):
+            continue
+        if any(each.has_met_outage for each in pair):
+            borrowers.append(pair)
+        elif any(each.has_met_loans for each in pair):
+            lenders.append(pair)
+    comparison = Comparison(ours, alone, Clients.of(borrowers), Clients.of(lenders))
+    print(f"  borrowers' clients: {comparison.borrowers}\n  lenders' clients: {comparison.lenders}")
+    return comparison
