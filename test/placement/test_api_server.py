@@ -21,7 +21,7 @@ MISSING = [name for name in ("etcd", "kube-apiserver", "kubectl") if not (TOOLS 
 
 @pytest.mark.skipif(bool(MISSING), reason=f"no {', '.join(MISSING)}: tools/cluster/install.sh api")
 def test_api_server_accepts_the_manifests_and_rejects_mistakes(tmp_path: Path) -> None:
-    for example in ("kustomize", "spot", "kubernetes/router-token-mode"):
+    for example in ("kustomize", "spot", "kubernetes/router-token-mode", "kubernetes/siblings"):
         built = [TOOLS / "kubectl", "kustomize", ROOT / "docker" / example]
         done = subprocess.run(built, check=True, capture_output=True, timeout=60)
         (tmp_path / f"{Path(example).name}.yaml").write_bytes(done.stdout)

@@ -5,6 +5,7 @@
     .venv/bin/python tools/cluster try upgrade cut   run some scenarios; uses a temporary cluster if none is up
     .venv/bin/python tools/cluster try probes        restart drop-in pods under the probes of public manifests
     .venv/bin/python tools/cluster try siblings      kill ranks of pods that cover for each other; scale and update them
+    .venv/bin/python tools/cluster try handover      delete and update such pods behind our router, under long responses
     .venv/bin/python tools/cluster up                start a cluster; then apply, kubectl, helm, node, down
     .venv/bin/python tools/cluster check -f FILE     validate a manifest with an API server; needs no root or cluster
 
@@ -21,6 +22,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import handover
 import nodes
 import scenarios
 import siblings
@@ -30,9 +32,9 @@ from images import manifest_tag
 from whole_cluster import Cluster
 
 PASSED_ON = ("kubectl", "helm", "check")
-#: the scenarios of probe_sets.py and siblings.py, which bring their own pods and clients
-PROBES, SIBLINGS = "probes", "siblings"
-SCENARIOS = [PROBES, SIBLINGS, *scenarios.ALL]
+#: the scenarios of probe_sets.py, siblings.py and handover.py, which bring their own pods and clients
+PROBES, SIBLINGS, HANDOVER = "probes", "siblings", "handover"
+SCENARIOS = [PROBES, SIBLINGS, HANDOVER, *scenarios.ALL]
 
 
 def _parse() -> argparse.Namespace:
@@ -44,6 +46,7 @@ def _parse() -> argparse.Namespace:
         command.add_argument("--image", type=Path, metavar="ARCHIVE", help="run this built image (docker-archive)")
         if name == "try":
             command.add_argument("scenarios", nargs="*", help=f"default: all of {', '.join(SCENARIOS)}")
+            command.add_argument("--deletions", type=int, default=30, help=f"how many pods `{HANDOVER}` deletes")
     command = commands.add_parser("apply")
     command.add_argument("manifests", choices=sorted(folder.name for folder in MANIFESTS.iterdir()))
     for name in PASSED_ON:
@@ -74,6 +77,7 @@ def _try(cluster: Cluster, args: argparse.Namespace) -> int:
         probe_sets = [*nodes.inside("cp"), sys.executable, str(Path(__file__).with_name("probe_sets.py"))]
         has_passed = PROBES not in names or subprocess.run(probe_sets).returncode == 0
         has_passed &= SIBLINGS not in names or siblings.play(cluster)
+        has_passed &= HANDOVER not in names or handover.play(cluster, args.deletions)
         has_passed &= scenarios.play(cluster, [name for name in names if name in scenarios.ALL])
         return 0 if has_passed else 1
     finally:

@@ -158,8 +158,12 @@ class Deployed:
 
     def workers_of(self, router: str) -> list[dict[str, Any]]:
         """Return what the router in this pod lists at ``/workers``."""
-        ask = 'wget -qO- --header="Authorization: Bearer $SGLANG_KEVLAR_ADMIN_API_KEY" http://127.0.0.1:30000/workers'
-        return json.loads(self.kubectl("exec", router, "--", "/busybox", "sh", "-c", ask))["workers"]
+        return self.ask(router, "/workers")["workers"]
+
+    def ask(self, pod: str, path: str) -> Any:
+        """Return the JSON of a route of the server in this pod."""
+        ask = f'wget -qO- --header="Authorization: Bearer $SGLANG_KEVLAR_ADMIN_API_KEY" http://127.0.0.1:30000{path}'
+        return json.loads(self.kubectl("exec", pod, "--", "/busybox", "sh", "-c", ask))
 
     def streams(self, service: str, name: str) -> Streams:
         """``name``: as for `apply`. Clients of a release send the key that the chart has generated."""

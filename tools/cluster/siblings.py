@@ -36,6 +36,15 @@ TIMEOUT_S = 300
 POLL_INTERVAL_S = 1
 
 
+def use_tiny_model(deployment: dict[str, Any]) -> None:
+    """Adapt the Deployment of `MANIFEST` to this cluster."""
+    (container,) = deployment["spec"]["template"]["spec"]["containers"]
+    container["image"] = f"sglang-kevlar:{DROP_IN}"
+    container["args"] += FLAGS
+    container["env"].append(PACE)
+    del container["resources"]
+
+
 class _Fleet:
     def __init__(self, cluster: Cluster) -> None:
         self._deployed, self._kubectl = Deployed(cluster), cluster.kubectl
@@ -43,11 +52,7 @@ class _Fleet:
 
     def deploy(self) -> None:
         deployment, *services = yaml.safe_load_all(MANIFEST.read_text())
-        (container,) = deployment["spec"]["template"]["spec"]["containers"]
-        container["image"] = f"sglang-kevlar:{DROP_IN}"
-        container["args"] += FLAGS
-        container["env"].append(PACE)
-        del container["resources"]
+        use_tiny_model(deployment)
         self._kubectl("apply", "-f", "-", given=yaml.safe_dump_all([deployment, *services]))
         self._deployed.wait()
 
@@ -70,14 +75,14 @@ class _Fleet:
         old = self._pods()
         patch = [{"op": "add", "path": "/spec/template/spec/containers/0/args/-", "value": OTHER_FLAG}]
         self._kubectl("patch", DEPLOYMENT, "--type=json", "--patch", json.dumps(patch))
-        _wait_for("the first pod with the new flag", lambda: {*self._pods()} - {*old})
+        wait_for("the first pod with the new flag", lambda: {*self._pods()} - {*old})
         self._kubectl("rollout", "pause", DEPLOYMENT)
-        _wait_for("that pod to serve", lambda: all(map(self._is_ready, self._pods())))
+        wait_for("that pod to serve", lambda: all(map(self._is_ready, self._pods())))
         for _ in range(2):
             self._kill_rank(old)
         self._kubectl("rollout", "resume", DEPLOYMENT)
         self._deployed.wait()
-        _wait_for("the old pods to exit", lambda: not self._kubectl("get", "pods", "--ignore-not-found", *old))
+        wait_for("the old pods to exit", lambda: not self._kubectl("get", "pods", "--ignore-not-found", *old))
 
     def _kill_rank(self, pods: list[str]) -> None:
         """In one of ``pods``, which are those with equal flags."""
@@ -85,15 +90,15 @@ class _Fleet:
         self._kills[victim] += 1
         began = time.monotonic()
         self._execute(victim, "kill", "-KILL", rank)
-        _wait_for(f"pod {victim} to leave the Service", lambda: not self._is_ready(victim))
+        wait_for(f"pod {victim} to leave the Service", lambda: not self._is_ready(victim))
         status = self._status(victim)
         borrowed = status["failovers"][-1].get("borrowed", {})
         lenders = {name.partition(":")[0] for name in borrowed}
         if not lenders or not lenders <= {*pods}:
             raise SystemExit(f"error: pod {victim} has borrowed from {sorted(lenders)}; its siblings are {pods}")
-        _wait_for(f"siblings to take all requests of pod {victim}", lambda: not self._status(victim)["held"])
+        wait_for(f"siblings to take all requests of pod {victim}", lambda: not self._status(victim)["held"])
         self._execute(victim, "rm", LOADED)
-        _wait_for(f"pod {victim} to return", lambda: self._is_ready(victim))
+        wait_for(f"pod {victim} to return", lambda: self._is_ready(victim))
         if self._of_pod(victim, ".status.containerStatuses[0].restartCount") != "0":
             raise SystemExit(f"error: the container of pod {victim} was replaced")
         outcome = f"was back after {time.monotonic() - began:.0f} s; siblings ran {sum(borrowed.values())} requests"
@@ -129,7 +134,7 @@ class _Fleet:
         return self._kubectl("exec", pod, "--", "/busybox", *command)
 
 
-def _wait_for(what: str, condition: Callable[[], object]) -> None:
+def wait_for(what: str, condition: Callable[[], object]) -> None:
     def holds() -> object:
         time.sleep(POLL_INTERVAL_S)
         return condition()

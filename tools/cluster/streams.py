@@ -44,9 +44,9 @@ async def baselines(http: aiohttp.ClientSession, url: str, file: Path, load: Loa
     return list(found)
 
 
-async def run(url: str, folder: Path, streams: int, longest: int, out: TextIO) -> None:
-    """``longest``: the maximum response length in tokens. A fifth of the clients request long responses."""
-    few = Load(clients=streams // 5, prompts=8, prompt_tokens=(20, 200), output_tokens=(longest // 2, longest))
+async def run(url: str, folder: Path, streams: int, shortest: int, longest: int, out: TextIO) -> None:
+    """A fifth of the clients request long responses, of ``shortest`` to ``longest`` tokens."""
+    few = Load(clients=streams // 5, prompts=8, prompt_tokens=(20, 200), output_tokens=(shortest, longest))
     most = msgspec.structs.replace(few, clients=streams - few.clients, output_tokens=(20, max(21, longest // 10)))
     async with client_session(os.environ.get("SGLANG_KEVLAR_API_KEY") or None, READ_TIMEOUT_S) as http:
         known = await baselines(http, url, folder / "undisturbed.json", few)
@@ -97,10 +97,10 @@ if __name__ == "__main__":
     parser.add_argument("url")
     parser.add_argument("folder", type=Path)
     parser.add_argument("--streams", type=int, default=50)
-    parser.add_argument(
-        "--longest", type=int, default=600, help="maximum tokens per response; a fifth have at least half as many"
-    )
+    parser.add_argument("--longest", type=int, default=600, help="maximum tokens per response")
+    parser.add_argument("--shortest", type=int, help="minimum tokens of the long responses; default: half the maximum")
     args = parser.parse_args()
     args.folder.mkdir(parents=True, exist_ok=True)
     with redirect_stdout(sys.stderr):  # a report shows each wrong response
-        asyncio.run(run(args.url, args.folder, args.streams, args.longest, sys.__stdout__))
+        shortest = args.shortest or args.longest // 2
+        asyncio.run(run(args.url, args.folder, args.streams, shortest, args.longest, sys.__stdout__))

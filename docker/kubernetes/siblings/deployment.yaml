@@ -1,6 +1,7 @@
 # An ordinary Deployment of SGLang, whose pods cover for each other. To do the same with yours, copy the three parts
 # that are marked "siblings". To apply this file, first create an admin key:
 #   kubectl create secret generic kevlar-cluster --from-literal=admin-key="$(openssl rand -hex 32)"
+# The file Kustomization adds a cluster key and our router, so that responses also outlive whole pods.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -17,6 +18,12 @@ spec:
     spec:
       # preStop, and time for the last responses
       terminationGracePeriodSeconds: 300
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: llm}
       containers:
         - name: sglang
           image: sglang-kevlar:0.4.1-sglang1.0-drop-in  # siblings: in place of SGLang's image
@@ -32,6 +39,11 @@ spec:
             # With a cluster key, pods prove who they are and replicate their KV to each other.
             # - name: SGLANG_KEVLAR_CLUSTER_KEY
             #   valueFrom: {secretKeyRef: {name: kevlar-cluster, key: key}}
+            # That copy goes to another node, and stays in the zone. Pods have the zone's label from Kubernetes 1.35 on.
+            - name: SGLANG_KEVLAR_HOST_LABEL
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: SGLANG_KEVLAR_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
           ports:
             - {name: http, containerPort: 30000}
           startupProbe:

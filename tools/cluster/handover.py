@@ -1,0 +1,122 @@
+"""The siblings and routers of docker/kubernetes/siblings go through deletions of pods and a rolling update.
+
+The long responses last at least two minutes, and a pod has 30 s after its deletion. Clients use the routers' Service,
+and retry nothing. Besides the responses, the routers' records are checked: each end of a pod must count as planned.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+import yaml
+from deployed import Deployed, Streams
+from images import manifest_tag
+from probe_sets import PORT
+from siblings import DEPLOYMENT, MANIFEST, NAME, use_tiny_model, wait_for
+from whole_cluster import FOLDER, Cluster
+
+ROUTER = "kevlar-router"
+PODS = 4
+GRACE_PERIOD_S = 30
+#: A paced step takes over 0.1 s, so the eight long responses last over two minutes.
+CLIENTS = ("--streams=40", "--shortest=1200", "--longest=1300")
+#: the kinds of failover that are no failure
+PLANNED = {"left", "operator"}
+
+
+class _Fleet:
+    def __init__(self, cluster: Cluster) -> None:
+        self._deployed = Deployed(cluster)
+        self._kubectl = cluster.kubectl
+        self._manifests = self._kubectl("kustomize", MANIFEST.parent)
+        #: the routers' failovers so far, by router, group and time; their histories are short
+        self._failovers: dict[tuple[str, int, str], dict[str, Any]] = {}
+
+    def deploy(self) -> None:
+        objects = list(yaml.safe_load_all(self._manifests))
+        deployments = {each["metadata"]["name"]: each for each in objects if each["kind"] == "Deployment"}
+        use_tiny_model(deployments[NAME])
+        deployments[NAME]["spec"]["replicas"] = PODS
+        pod = deployments[NAME]["spec"]["template"]["spec"]
+        pod["terminationGracePeriodSeconds"] = GRACE_PERIOD_S
+        pod["containers"][0]["args"].append("--incremental-streaming-output")  # for exact counts in each event
+        (router,) = deployments[ROUTER]["spec"]["template"]["spec"]["containers"]
+        router["image"] = f"sglang-kevlar:{manifest_tag()}"
+        router["args"].append("--router-mode=relay")  # this image has SGLang
+        router["resources"]["requests"]["cpu"] = "100m"
+        self._kubectl("apply", "-f", "-", given=yaml.safe_dump_all(objects))
+        self._wait_until_whole()
+
+    def remove(self) -> None:
+        self._kubectl("delete", "--cascade=foreground", "-f", "-", given=self._manifests)
+
+    def clients(self) -> Streams:
+        address = self._kubectl("get", "service", ROUTER, "--output=jsonpath={.spec.clusterIP}")
+        return Streams(f"http://{address}:{PORT}", "", FOLDER / "handover-streams", CLIENTS)
+
+    def delete_pods(self, count: int) -> None:
+        """The busiest pod goes, and every other time the holder of its KV goes with it."""
+        deleted = 0
+        while deleted < count:
+            statuses = {pod: self._deployed.ask(pod, "/kevlar/status") for pod in self._pods()}
+            busiest = max(statuses, key=lambda pod: statuses[pod]["groups"][0]["running"])
+            victims = [busiest]
+            if deleted % 3 and deleted + 1 < count:
+                victims += _holders(statuses[busiest])
+            self._kubectl("delete", "pod", *victims)
+            self._wait_until_whole()
+            deleted += len(victims)
+            print(f"deleted {' and '.join(victims)}: {deleted} of {count}", flush=True)
+
+    def update(self) -> None:
+        old = self._pods()
+        self._kubectl("rollout", "restart", DEPLOYMENT)
+        self._wait_until_whole()
+        wait_for("the old pods to exit", lambda: not self._kubectl("get", "pods", "--ignore-not-found", *old))
+
+    def failovers(self) -> list[dict[str, Any]]:
+        self._note_failovers()
+        return list(self._failovers.values())
+
+    def _note_failovers(self) -> None:
+        for router in self._deployed.pods(f"app={ROUTER}"):
+            for failover in self._deployed.ask(router, "/kevlar/status")["failovers"]:
+                self._failovers[router, failover["group"], failover["at"]] = failover
+
+    def _wait_until_whole(self) -> None:
+        def has_holder(pod: str) -> bool:
+            return bool(_holders(self._deployed.ask(pod, "/kevlar/status")))
+
+        self._deployed.wait()
+        wait_for("each pod to have a holder", lambda: all(map(has_holder, self._pods())))
+        self._note_failovers()
+
+    def _pods(self) -> list[str]:
+        return [*self._deployed.pods(f"app={NAME}")]
+
+
+def _holders(status: dict[str, Any]) -> list[str]:
+    """The names of the pods that get the KV of the pod with this status."""
+    return [each["name"].partition(":")[0] for each in status["siblings"]["borrows_from"] if each["holds_kv"]]
+
+
+def play(cluster: Cluster, deletions: int) -> bool:
+    """Returns whether all responses were right, and all ends planned. Otherwise the pods stay, for their logs."""
+    fleet = _Fleet(cluster)
+    fleet.deploy()
+    clients = fleet.clients()
+    fleet.delete_pods(deletions)
+    after_deletions = clients.result()
+    print(f"handover: {deletions} deleted pods: {after_deletions.output}", flush=True)
+    fleet.update()
+    after_update = clients.end()
+    print(f"handover: a rolling update: {after_update.output}", flush=True)
+    failovers = fleet.failovers()
+    kinds = Counter(each["kind"] for each in failovers)
+    moved = sum(each["redirected"] for each in failovers)
+    print(f"handover: the routers moved {moved} requests, in failovers of the kinds {dict(kinds)}", flush=True)
+    all_right = after_deletions.is_right and after_update.is_right and moved > 0 and kinds.keys() <= PLANNED
+    if all_right:
+        fleet.remove()
+    return all_right
