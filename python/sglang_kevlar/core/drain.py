@@ -71,7 +71,8 @@ class Drainer:
         """Migrate the requests of a draining group. Returns how many stay.
 
         A request that cannot be resumed stays and finishes there, or is refused if ``as_lost``. So does a request
-        that fits no other serving group, whatever ``as_lost`` says.
+        that fits no other serving group, whatever ``as_lost`` says. In a handover, a request stays while no other group
+        would run it at once.
         """
         async with self.lock:
             channel = self.groups.channels.get(group)
@@ -82,12 +83,31 @@ class Drainer:
             if channel.lifecycle.serves and not is_borrowing:
                 return len(requests)  # no other group serves, so they would come back
             going = [each for each in requests if self._has_target(each) and (as_lost or self._can_migrate(each))]
-            has_time = _has_time_left(channel.lifecycle) or is_borrowing  # a borrowed group has no queue
-            targets = self._targets([each for each in going if has_time and each.entry.had_token])
-            targets |= {each: None for each in going if not (has_time and each.entry.had_token)}
-            if targets:
-                self._migrate(channel, targets, cause, "left" if channel.lifecycle.is_exiting else "operator")
+            if targets := self._plan(channel, going):
+                ends_by_itself = channel.lifecycle.is_exiting or bool(channel.lifecycle.ending)
+                self._migrate(channel, targets, cause, "left" if ends_by_itself else "operator")
             return len(requests) - len(targets)
+
+    def _plan(self, channel: Channel, going: list[InFlight]) -> dict[InFlight, int | None]:
+        """Which of these requests leave now, and for which group. None leaves that to the hold queue."""
+        lifecycle = channel.lifecycle
+        may_be_broken = bool(lifecycle.suspicions) or "audit" in lifecycle.known.drains
+        if channel.handover is not None and not may_be_broken:
+            return self._targets(going) if channel.handover.begin() else {}
+        has_time = _has_time_left(lifecycle) or self.groups.is_borrowing()  # a borrowed group has no queue
+        targets = self._targets([each for each in going if has_time and each.entry.had_token])
+        return targets | {each: None for each in going if not (has_time and each.entry.had_token)}
+
+    @staticmethod
+    def is_due(lifecycle: GroupLifecycle) -> bool:
+        """Whether the group's requests should migrate now."""
+        return bool(_drain_cause(lifecycle))
+
+    def needs_group(self, lifecycle: GroupLifecycle) -> bool:
+        """Whether a group whose requests have left still sends its KV, or may get a stream back."""
+        channel = self.groups.channels.get(lifecycle.group)
+        is_sending = channel is not None and channel.handover is not None and channel.handover.is_sending
+        return is_sending or self.may_get_streams_back(lifecycle)
 
     def may_get_streams_back(self, lifecycle: GroupLifecycle) -> bool:
         """Whether a stream that has left the group has not resumed yet, so that its target may still refuse it."""
@@ -204,6 +224,9 @@ def _drain_cause(lifecycle: GroupLifecycle) -> str:
         return "it leaves" if lifecycle.is_exiting else "a debugger or a CPU limiter holds it up"
     if lifecycle.is_updating_weights:
         return "emptied for a weight update"
+    # Without a holder a migration costs a prefill, and the response may well end before the server does.
+    if lifecycle.ending and lifecycle.sibling is not None and lifecycle.sibling.holder:
+        return lifecycle.ending
     if lifecycle.known.withheld == REMOVED:
         return REMOVED
     due = (owner for owner, migrates_at in lifecycle.known.drains.items() if migrates_at <= clock.monotonic())

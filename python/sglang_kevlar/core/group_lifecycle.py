@@ -125,6 +125,8 @@ class GroupLifecycle:
         self.shadow_holder: int | None = None
         #: of an external worker that has siblings: its last report, which stays when the epoch ends
         self.sibling: SiblingReport | None = None
+        #: of such a worker: what shows that it is about to exit on purpose (`core.handover`); empty if nothing does
+        self.ending = ""
         #: whether a client has got a token from this epoch
         self.has_delivered = False
         #: of a decode worker: the prefill workers whose KV has reached it, and so will again
@@ -218,13 +220,13 @@ class GroupLifecycle:
 
     @property
     def is_cordoned(self) -> bool:
-        """Whether it gets no new requests: it is drained, withheld, or to get other weights."""
-        return self.is_updating_weights or bool(self.known.drains or self.known.withheld)
+        """Whether it gets no new requests: it is drained, withheld, ending, or to get other weights."""
+        return self.is_updating_weights or bool(self.known.drains or self.known.withheld or self.ending)
 
     @property
     def is_leaving(self) -> bool:
         """Whether it leaves for good."""
-        return self.is_exiting or self.known.withheld == REMOVED
+        return self.is_exiting or bool(self.ending) or self.known.withheld == REMOVED
 
     @property
     def max_context_tokens(self) -> int:
@@ -367,7 +369,7 @@ class KnownGroup:
         lifecycle = self.lifecycle
         if not lifecycle.is_ready:
             return "down" if lifecycle.is_over else "starting"
-        if self.drains or self.withheld:
+        if self.drains or self.withheld or lifecycle.ending:
             return "draining"
         if lifecycle.suspicions:
             return "suspect"

@@ -26,6 +26,7 @@ from sglang_kevlar.core.faults import Fault, Step
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
+from sglang_kevlar.core.handover import Handover
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
 from sglang_kevlar.core.queue_report import ReportedQueue
@@ -70,6 +71,8 @@ class Channel:
     reports_progress = True
     #: whether an external worker is paused, or has just become unready for a reason that is not known yet
     may_be_paused = False
+    #: None unless the group is an external worker with siblings
+    handover: Handover | None = None
 
     def __init__(self, lifecycle: GroupLifecycle, place: Place) -> None:
         self.lifecycle = lifecycle

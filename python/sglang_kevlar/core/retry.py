@@ -70,6 +70,8 @@ class Retries:
             return self._on_too_long(request, attempt.group, fault)
         if fault.kind is FaultKind.NOT_RESUMED:
             return Step.END if dispatcher.try_elsewhere(request) else Step.PASS_ON
+        if _is_refused_handover(request, fault) and dispatcher.try_elsewhere(request):
+            return Step.END
         has_followed_update = self.aborts.follow_update(request)
         if fault.kind is FaultKind.UPDATED and has_followed_update:
             return Step.RESEND
@@ -220,3 +222,11 @@ def _note_failure(request: InFlight, reason: Reason, tokens: array[int], is_sett
 def _log_retry(request: InFlight, target: int, why: object, how: str = "") -> None:
     said = "Request %r failed on worker group %d; retrying on group %d%s: %.300s"
     logger.warning(said, request.entry.rid, request.attempt.group, target, how, why)
+
+
+def _is_refused_handover(request: InFlight, fault: Fault) -> bool:
+    """Whether a stream would wait or fail on its new worker, while the one that handed it over could still run it."""
+    origin = request.origin
+    has_been_handed_over = origin is not None and origin.sibling is not None and origin.is_cordoned and origin.is_ready
+    has_not_resumed = bool(request.delivered_tokens) and not request.entry.had_token and request.ran_on is not origin
+    return has_been_handed_over and has_not_resumed and fault.kind in (FaultKind.QUEUE_FULL, FaultKind.INTERNAL_ERROR)

@@ -31,12 +31,14 @@ _LINGER_S = 1.0
 SHUTTING_DOWN = Failure(503, "this server is shutting down", "shutdown", RETRY_AFTER_S)
 
 
-def refuse_during_shutdown(ending: bool, outcome: RequestOutcome | None) -> None:
+def refuse_during_shutdown(ending: bool, outcome: RequestOutcome | None, plugins: Sequence[ServerPlugin] = ()) -> None:
     """During shutdown, raise InvalidRequestError for a new request. Its client gets 503."""
     if not ending or outcome is None or not connections.is_late():
         return
     if outcome.kept is not None and outcome.kept.recorded is not None:
         return  # not new: taken over from a frontend that has exited
+    if any(plugin.admits_during_drain(outcome.headers) for plugin in plugins):
+        return
     outcome.fail(SHUTTING_DOWN)
     raise InvalidRequestError(SHUTTING_DOWN.message)
 

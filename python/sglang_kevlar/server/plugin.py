@@ -239,6 +239,10 @@ class ServerPlugin:
     def begin_drain(self) -> None:
         """The frontend is about to refuse new requests."""
 
+    def admits_during_drain(self, headers: Sequence[tuple[bytes, bytes]]) -> bool:
+        """Whether a new request with these HTTP headers is served all the same."""
+        return False
+
     def relayed_responses(self) -> RelayedResponses | None:
         """The responses of other servers that pass through this frontend. The drain waits for them too."""
         return None

@@ -272,7 +272,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         outcome = outcome_of(request)
         self._validate_call(obj, request, outcome)
         self.keep_allowed_labels(obj)
-        refuse_during_shutdown(self._is_draining, outcome)
+        refuse_during_shutdown(self._is_draining, outcome, self.plugins)
         _current_outcome.set(outcome)
         if outcome is not None and obj.contains_mm_input():
             outcome.body_bytes = body_length(request)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from fastapi import FastAPI
+from fastapi import FastAPI, Request, Response
 from sglang.srt.managers.io_struct import PauseGenerationReqInput, ProfileReq
 from sglang.srt.managers.tokenizer_manager import ServerStatus
 from sglang.srt.server_args import ServerArgs
@@ -20,7 +20,7 @@ from sglang.srt.server_args import ServerArgs
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.config import address_flags, keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.core import clock
+from sglang_kevlar.core import clock, handover
 from sglang_kevlar.core.group_source import GroupSource
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
@@ -31,6 +31,7 @@ from sglang_kevlar.server.control_requests import is_under_load
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service
 from sglang_kevlar.siblings.borrower import Borrower
 from sglang_kevlar.siblings.dialler import Dialler
+from sglang_kevlar.siblings.handover import ServerHandover
 from sglang_kevlar.siblings.handshake import Identity
 from sglang_kevlar.siblings.kv_holders import KvHolders
 from sglang_kevlar.siblings.lender import Lender
@@ -92,6 +93,13 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         failover.discards.pass_on = frontend.manager.discard_replicated_kv
         lease_s = self._plan.kevlar.lease
         self._links = Links(self._lender, self._own, lease_s, source.neighbours, self._discard_kv)
+        self._handover = ServerHandover(failover.groups.send_backlog, lambda: len(failover.journal))
+
+    def add_routes(self, app: FastAPI) -> None:
+        async def hand_over(request: Request) -> Response:
+            return await self._handover.respond(request)
+
+        app.add_api_route(handover.PATH, hand_over, methods=["GET"], include_in_schema=False)
 
     def wrap_app(self, app: FastAPI) -> None:
         middleware.add_outermost(app, ReportInLoads, self._report)
@@ -103,6 +111,16 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
     def begin_drain(self) -> None:
         self._lender.review()
         self._links.close()
+        self._handover.begin_shutdown()
+
+    def admits_during_drain(self, headers: Sequence[tuple[bytes, bytes]]) -> bool:
+        return self._handover.admits(headers)
+
+    def count_draining(self) -> int:
+        return int(self._handover.delays_exit)
+
+    async def end_drain(self) -> None:
+        self._handover.close()
 
     # ---- when this server neither lends nor borrows ----------------------------------------------------------------
 
@@ -205,6 +223,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._frontend.metrics.siblings(self._count_borrowed(), self._lender.count_requests())
 
     def _report(self) -> SiblingReport:
+        self._handover.on_router_poll()
         groups = self._failover.groups
         holders = set(map(groups.shadow_holder, groups.channels))
         lent = (sibling.replica for sibling in self._source.linked() if sibling.id in holders)

@@ -131,15 +131,18 @@ def fleets(mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callab
         count: int = 2,
         info: dict[str, Any] | None = None,
         behind: Callable[[StandIn], AbstractAsyncContextManager[Any]] | None = None,
+        are_siblings: bool = False,
         **flags: Any,
     ) -> AsyncIterator[Fleet]:
-        """``behind``: starts the proxy in front of one worker."""
+        """``behind``: starts the proxy in front of one worker. Each of the siblings holds its predecessor's KV."""
         # A poll that times out makes a healthy worker suspect, which changes the routing.
         monkeypatch.setattr(monitor, "POLL_TIMEOUT_S", 0.2 if "lease" in flags else FLAGS["lease"])
         async with AsyncExitStack() as stack:
             workers = [await StandIn(info=info or {}).start() for _ in range(count)]
-            for worker in workers:
+            for worker, following in zip(workers, [*workers[1:], workers[0]], strict=True):
                 stack.push_async_callback(worker.die)
+                if are_siblings:
+                    worker.become_sibling(holder=following)
             proxies = [] if behind is None else [await stack.enter_async_context(behind(each)) for each in workers]
             if mode == "relay":
                 front = await stack.enter_async_context(router(*proxies or workers, **FLAGS | flags))

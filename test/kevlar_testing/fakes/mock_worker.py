@@ -16,9 +16,12 @@ import zlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any
 
+import msgspec
 from aiohttp import web
 
+from sglang_kevlar.core import handover
 from sglang_kevlar.core.fleet import NO_REPLICA_FIELD
+from sglang_kevlar.core.sibling_report import REPORT_FIELD, SiblingReport
 from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
 
 VOCABULARY = 200
@@ -176,6 +179,11 @@ class StandIn:
         #: For how long the HTTP process blocks per character of a text, which it tokenizes on its event loop before it
         #: checks the length (``_tokenize_one_request`` in managers/tokenizer_manager.py).
         self.encode_s_per_character = 0.0
+        #: of a server with siblings, see `become_sibling`
+        self.sibling: SiblingReport | None = None
+        #: how many calls for a handover have come and are open, and whether the holder has all KV, which they wait for
+        self.handovers = self.open_handovers = 0
+        self.has_sent_backlog = True
         self.jobs: list[Job] = []
         #: the ids of requests whose connections broke; SGLang notices that only every 4 s (``_stream_one_response``)
         self._abandoned: set[str] = set()
@@ -199,7 +207,9 @@ class StandIn:
                 web.get("/server_info", self._say(self._server_info)),
                 web.get("/model_info", self._say(self._model_info)),
                 web.get("/v1/models", self._say(self._models)),
-                web.get("/v1/loads", self._say(lambda: {"loads": [*map(self._load, range(self._ranks))]})),
+                web.get("/v1/loads", self._say(self._load_report)),
+                web.get("/openapi.json", self._schema),
+                web.get(handover.PATH, self._hand_over),
                 web.get("/health_generate", self._makes_tokens),
                 web.get("/ready", self._is_ready),
                 web.post("/generate", self._counted),
@@ -258,6 +268,32 @@ class StandIn:
 
     def _models(self) -> dict[str, Any]:
         return {"data": [{"id": "m"}, *({"id": name, "parent": "m"} for name in self.adapters - self.evicted)]}
+
+    def become_sibling(self, holder: StandIn | None) -> None:
+        """Behave as a server of SGLang-Kevlar with --siblings. To be called before the router has probed it."""
+        self.sibling = SiblingReport(str(self.port), "" if holder is None else str(holder.port))
+
+    async def _schema(self, _: web.Request) -> web.Response:
+        if self.sibling is None:
+            raise web.HTTPNotFound
+        return web.json_response({"paths": {"/kevlar/status": {}}})
+
+    def _load_report(self) -> dict[str, Any]:
+        report: dict[str, Any] = {"loads": [*map(self._load, range(self._ranks))]}
+        if self.sibling is not None:
+            report[REPORT_FIELD] = msgspec.to_builtins(self.sibling) | {"is_leaving": self.ends}
+        return report
+
+    async def _hand_over(self, request: web.Request) -> web.StreamResponse:
+        self.handovers += 1
+        self.open_handovers += 1
+        response = web.StreamResponse()
+        with contextlib.suppress(ConnectionError):
+            await self._until(request, lambda: self.has_sent_backlog)
+            await response.prepare(request)
+            await self._until(request, lambda: False)
+        self.open_handovers -= 1
+        return response
 
     def _load(self, rank: int) -> dict[str, Any]:
         """A scheduler renews its report's timestamp also while it is idle (``on_idle`` in managers/scheduler.py)."""

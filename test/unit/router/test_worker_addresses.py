@@ -101,6 +101,22 @@ async def test_address_is_kept_while_the_resolver_is_in_trouble(monkeypatch, tro
     await worker.die()
 
 
+async def test_sibling_whose_name_is_gone_is_still_reached_for_its_handover(monkeypatch) -> None:
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 0.02)
+    resolver, worker, holder = Resolver(monkeypatch), await StandIn().start(), await StandIn().start()
+    worker.become_sibling(holder)
+    holder.become_sibling(None)
+    async with router(f"http://worker.test:{worker.port}", holder) as ours:
+        await ours.until_serving(2)
+        await eventually(lambda: all(each.handover for each in ours.core.failover.groups.channels.values()))
+        resolver.address, resolver.error = None, NO_SUCH_NAME
+        worker.break_connections()
+        await eventually(lambda: ours.core.kevlar_status()["failovers"])
+        assert [each["kind"] for each in ours.core.kevlar_status()["failovers"]] == ["left"]
+        assert worker.handovers
+    await asyncio.gather(worker.die(), holder.die())
+
+
 async def test_worker_whose_name_is_gone_finishes_its_requests_and_gets_no_more(monkeypatch) -> None:
     monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 0.02)
     resolver, worker, other = Resolver(monkeypatch), await StandIn().start(), await StandIn().start()

@@ -274,6 +274,10 @@ class WorkerHttp:
         self._path = parts.path.encode()
         self._idle: list[ServerConnection] = []
         self._is_closed = False
+        #: Whether new connections go to `_addresses` when the name is gone. A terminating pod loses its name at once.
+        self.outlives_name = False
+        #: those of the last connection that was tried
+        self._addresses: list[str] = []
 
     def use_keys(self, key: str | None, admin_key: str | None) -> None:
         """``key``: sent with each request from now on. ``admin_key``: sent instead to the worker's admin routes."""
@@ -396,12 +400,15 @@ class WorkerHttp:
         name = None if context is None else self.host.name
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                addresses = await self.host.addresses()
+                self._addresses = await self.host.addresses()
         except TimeoutError:
             raise socket.gaierror(socket.EAI_AGAIN, "the lookup has timed out") from None
+        except socket.gaierror:
+            if not self.outlives_name:
+                raise
         errors: list[OSError] = []
         async with asyncio.timeout(seconds):
-            for address in addresses:
+            for address in self._addresses:
                 try:
                     return await loop.create_connection(
                         ServerConnection, address, self._port, ssl=context, server_hostname=name

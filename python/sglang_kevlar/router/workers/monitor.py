@@ -31,6 +31,7 @@ from sglang_kevlar.core.step_times import hardware_name
 from sglang_kevlar.router.workers import health, own_trouble
 from sglang_kevlar.router.workers.adapters import add_listed_adapters
 from sglang_kevlar.router.workers.addresses import is_unreachable
+from sglang_kevlar.router.workers.handover import WorkerHandover
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.model_info import MODEL_INFO_PATHS, ModelInfo, ModelWatch, may_be_blocked
 from sglang_kevlar.router.workers.server_info import ServerFacts
@@ -61,6 +62,7 @@ ENCODE_POLLS = 3
 #: A worker that runs SGLang-Kevlar is lost when it has had no replica for this long. A warm standby takes less. It
 #: exceeds `POLL_INTERVAL_S`, so that workers which fail together are not given each other's requests.
 NO_REPLICA_GRACE_S = 1.5
+_LOADS_PATH = "/v1/loads?include=core"
 _ASK_FOR_SIBLING_REPORT = REPORT_HEADER + b": 1\r\n"
 
 
@@ -118,6 +120,9 @@ class WorkerMonitor:
         self.ranks = DpRankChoice(facts.ranks, args) if args.dp_aware and facts.ranks > 1 else None
         self.channel: WorkerChannel | None = None
         self.on_weights_changed: Callable[[], None] = lambda: None
+        #: Called when `GroupLifecycle.ending` has changed.
+        self.on_ending: Callable[[], None] = lambda: None
+        self._handover: WorkerHandover | None = None
         #: Why the worker should get no new requests; empty if it should.
         self.unready = ""
         #: Monotonic time since which generation is paused; None if it is not.
@@ -278,7 +283,8 @@ class WorkerMonitor:
     def _suspicion(self, silent: str) -> str:
         stalled = "" if self._stalls.stall is None else f"{self.http.url} has stalled"
         hangs = self.silence.suspicion or stalled
-        return self._why_nameless() or silent or self._model_watch.suspicion or hangs or self.unready
+        nameless = "" if self._worker.lifecycle.ending else self._why_nameless()
+        return nameless or silent or self._model_watch.suspicion or hangs or self.unready
 
     def _why_nameless(self) -> str:
         return f"the host name of {self.http.url} no longer exists" if self.http.host.is_gone else ""
@@ -286,7 +292,11 @@ class WorkerMonitor:
     def _has_lost_name(self) -> bool:
         """A terminating pod loses its name at once, and still finishes its requests. So those are waited for."""
         is_idle = self.channel is None or self.channel.running <= len(self.channel.waiting_for_capacity)
-        return self.http.host.is_gone and is_idle
+        return self.http.host.is_gone and is_idle and not self._is_handing_over()
+
+    def _is_handing_over(self) -> bool:
+        drainer = self._drainer()
+        return self._handover is not None and drainer is not None and drainer.needs_group(self._worker.lifecycle)
 
     def _judge_own_trouble(self, trouble: _OwnTroubleError) -> Loss | None:
         """The worker keeps its requests. If it refuses the router, new requests prefer other workers, and it is given
@@ -420,7 +430,7 @@ class WorkerMonitor:
         if responds:
             try:
                 asks = _ASK_FOR_SIBLING_REPORT if self.facts.is_kevlar else b""
-                _, content = await channel.http.ask("/v1/loads?include=core", seconds=POLL_TIMEOUT_S, headers=asks)
+                _, content = await channel.http.ask(_LOADS_PATH, seconds=POLL_TIMEOUT_S, headers=asks)
                 channel.set_loads(content["loads"])
                 self._note_sibling_report(lifecycle, content.get(REPORT_FIELD))
                 device = content.get("accelerator") or channel.place.host
@@ -448,6 +458,31 @@ class WorkerMonitor:
     def _note_sibling_report(self, lifecycle: GroupLifecycle, reported: object) -> None:
         with suppress(msgspec.ValidationError):
             lifecycle.sibling = msgspec.convert(reported, SiblingReport)
+            self._follow_ending(lifecycle, lifecycle.sibling)
+
+    async def _poll_sibling_report(self) -> None:
+        """For a decision that cannot wait for the next poll."""
+        lifecycle = self._worker.lifecycle
+        with suppress(OSError):
+            _, content = await self.http.ask(_LOADS_PATH, seconds=POLL_TIMEOUT_S, headers=_ASK_FOR_SIBLING_REPORT)
+            if isinstance(content, dict):
+                self._note_sibling_report(lifecycle, content.get(REPORT_FIELD))
+
+    def _follow_ending(self, lifecycle: GroupLifecycle, report: SiblingReport) -> None:
+        """A worker with siblings that is about to exit is not suspect. It hands its requests over."""
+        drainer = self._drainer()
+        if drainer is None or self.channel is None:
+            return
+        if self._handover is None:
+            self._handover = WorkerHandover(lifecycle, self.http, drainer, self._poll_sibling_report)
+            self.channel.handover = self._handover
+            self.http.outlives_name = True
+        ending = f"{self.http.url} is shutting down" if report.is_leaving else self._why_nameless()
+        if ending != lifecycle.ending:
+            lifecycle.ending = ending
+            self.on_ending()
+            if drainer.is_due(lifecycle):
+                self._handover.begin()
 
     async def _probe_for_token(self, channel: WorkerChannel) -> None:
         # If a proxy throttles the probe, only a silent stream shows a hang. Other responses are silent anyway.
@@ -461,6 +496,11 @@ class WorkerMonitor:
         if has_passed:
             self.passed_probes += 1
 
+    def close(self) -> None:
+        self.stop_probe()
+        if self._handover is not None:
+            self._handover.close()
+
     def stop_probe(self) -> None:
         if self.probe is not None:
             self.probe.cancel()
@@ -472,6 +512,12 @@ class WorkerMonitor:
         ``status``: of ``/ready``. SGLang also reports itself unready after a single failed health check, and only
         another health check clears that.
         """
+        lifecycle = self._worker.lifecycle
+        if status == 503 and self.facts.is_kevlar and not lifecycle.ending:
+            await self._poll_sibling_report()
+        if lifecycle.sibling is not None and lifecycle.sibling.is_leaving:
+            self.unready = ""
+            return
         if status == 503 and self.paused_since is None and await health.is_paused(self.http):
             self.paused_since, self.unready = clock.monotonic(), f"{self.http.url} is paused"
         if status != 503 or await health.is_healthy(self.http):

@@ -164,7 +164,7 @@ class ExternalWorkers(GroupSource):
 
     def describe(self, group: ExternalWorker) -> dict[str, Any]:
         monitor, lifecycle = self._monitors.get(group.id), group.lifecycle
-        why_out = group.withheld or group.unfit or lifecycle.cause or lifecycle.why_suspect
+        why_out = group.withheld or group.unfit or lifecycle.cause or lifecycle.ending or lifecycle.why_suspect
         return {
             "name": group.url,
             "host": urlsplit(group.url).hostname,
@@ -325,6 +325,7 @@ class ExternalWorkers(GroupSource):
         lifecycle.adapters = probed.adapters
         lifecycle.identity = WeightsIdentity(label=model.label(facts.info), probe=probed.weights)
         monitor.on_weights_changed = partial(self._weights_probes.on_changed, g)
+        monitor.on_ending = lambda: self.act([GroupChanged(g.id, lifecycle.epoch)])
         self._weights_probes.on_joined(g)
         self.table.observe_weights(g, Sighting.of(model, facts.info), begins_epoch=True)
         self.act(events)
@@ -348,7 +349,7 @@ class ExternalWorkers(GroupSource):
         finally:
             for task in (*watches, *subscriptions):
                 task.cancel()
-            monitor.stop_probe()
+            monitor.close()
         if lifecycle.kill is not None:  # the worker is alive, but was fenced
             await asyncio.sleep(g.backoff.failed(clock.monotonic() - began))
         if monitor.lacks_replica:

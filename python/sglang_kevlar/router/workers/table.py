@@ -11,6 +11,7 @@ from collections.abc import Callable
 from itertools import count
 
 import msgspec
+from msgspec.structs import replace
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.backoff import Backoff
@@ -35,6 +36,8 @@ from sglang_kevlar.router.workers.weights import (
 MAX_WORKERS = 1024
 #: For this long after it became unreachable, a worker still counts among the groups that should serve.
 FAILOVER_RESERVE_S = 60.0
+#: How the end of a pod's grace period looks from outside. Its network may go before its connections are closed.
+_ENDS_OF_A_POD = ("exit", "hang", "network")
 
 
 class TooManyWorkersError(Exception):
@@ -195,7 +198,8 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
             g.role = "standby"
 
     def ends(self, g: ExternalWorker, epoch: int, loss: Loss, now: float) -> list[Event]:
-        if events := super().ends(g, epoch, loss, now):
+        is_planned = g.lifecycle.sibling is not None and g.lifecycle.is_leaving and loss.kind in _ENDS_OF_A_POD
+        if events := super().ends(g, epoch, replace(loss, kind="left") if is_planned else loss, now):
             g.needs_token_check = loss.kind == "hang"  # a hung worker may still respond over HTTP
         return events
 

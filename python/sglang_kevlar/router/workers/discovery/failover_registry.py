@@ -33,7 +33,7 @@ class FailoverWorkerRegistry(WorkerRegistry):
         """Drain a removed worker. Requests that cannot be migrated finish on it."""
         drainer = self._failover.drainer
         while self.source.table.groups.get(worker.id) is worker and worker.withheld == REMOVED:
-            if not await drainer.migrate_away(worker.id) and not drainer.may_get_streams_back(worker.lifecycle):
+            if not await drainer.migrate_away(worker.id) and not drainer.needs_group(worker.lifecycle):
                 self.source.forget(worker)
                 return
             await asyncio.sleep(RETRY_INTERVAL_S)

@@ -1,0 +1,30 @@
+"""A planned end of a server with siblings, behind SGLang-Kevlar's router.
+
+Its SIGTERM, its pod's deletion, its removal and a drain all start the same handover:
+
+1. The router calls `PATH`. The server responds once the holder of its KV has all of it.
+2. The router migrates the requests for which another worker has capacity (`core.drain`). The others stay.
+3. The response stays open until the router closes it. Meanwhile the server does not exit, and accepts the router's
+   requests, so that a stream which the other workers refuse can return.
+
+The call needs what a client needs, and grants no more: any request that a client keeps open delays the exit too.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+#: A GET request. Status 503 says that the server would not take a stream back any more.
+PATH = "/kevlar/handover"
+#: How long a server waits for its holder. Kubernetes gives a pod 30 s by default, which must do for the migration too.
+SEND_TIMEOUT_S = 5.0
+
+
+class Handover(Protocol):
+    """The router's side, for one epoch of a worker."""
+
+    #: whether the worker is sending what its holder lacks
+    is_sending: bool
+
+    def begin(self) -> bool:
+        """Start the handover, unless it is under way. Returns whether requests may leave now."""
