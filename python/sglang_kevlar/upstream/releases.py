@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
@@ -22,6 +23,7 @@ class UpstreamMismatchError(Exception):
     """The installed SGLang lacks something that we rely on, or has changed it. The message names what."""
 
 
+@cache
 def release() -> str:
     """The installed release. Raises `UpstreamMismatchError` if SGLang is not installed."""
     try:

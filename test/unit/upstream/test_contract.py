@@ -161,6 +161,16 @@ def test_a_changed_optional_seam_disables_only_its_feature(monkeypatch, request,
     assert warning.startswith(contract.OPTIONAL["schema-cache"]) and "Gone: does not exist" in warning
 
 
+@pytest.fixture
+def install_release(monkeypatch):
+    def install(found):
+        monkeypatch.setattr(releases, "version", lambda name: found)
+        releases.release.cache_clear()
+
+    yield install
+    releases.release.cache_clear()
+
+
 @pytest.mark.parametrize(
     ("found", "tested"),
     [
@@ -172,8 +182,8 @@ def test_a_changed_optional_seam_disables_only_its_feature(monkeypatch, request,
         ("2.0.0", "1.0.1"),
     ],
 )
-def test_an_untested_release_is_checked_against_the_nearest_supported_one(monkeypatch, found, tested):
-    monkeypatch.setattr(releases, "version", lambda name: found)
+def test_an_untested_release_is_checked_against_the_nearest_supported_one(monkeypatch, install_release, found, tested):
+    install_release(found)
     assert releases.is_untested() and releases.tested_version() == tested
     gone = Seam(target="sglang.srt.server_args:Gone", roles=("rank",))
     monkeypatch.setattr(contract, "declarations", lambda version: (gone,))
@@ -185,8 +195,8 @@ def test_an_untested_release_is_checked_against_the_nearest_supported_one(monkey
 
 
 @pytest.mark.parametrize("found", ["0.5.20", "0.5.22", "0.5.21.post1", "0.0.0"])
-def test_an_unsupported_older_version_is_refused_by_name(monkeypatch, found):
-    monkeypatch.setattr(releases, "version", lambda name: found)
+def test_an_unsupported_older_version_is_refused_by_name(install_release, found):
+    install_release(found)
     with pytest.raises(UpstreamMismatchError, match=f"SGLang {found} is installed"):
         contract.check("rank")
 
