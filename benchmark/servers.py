@@ -24,6 +24,8 @@ from sglang_kevlar.verify.launch import START_TIMEOUT
 ROOT = Path(__file__).resolve().parents[1]
 #: On a CPU, `--dtype auto` makes float16 of a float32 model, which is slower.
 TINY_MODEL_FLAGS = ("--dtype", "float32", "--random-seed", "7")
+#: by the number of layers
+MODEL_FOLDERS = {1: "models/one-layer", 4: "models/four-layers"}
 #: Starts each launcher. The tests of the quick runs replace it, to fork launchers that have SGLang imported already.
 start_process: Callable[..., Any] = subprocess.Popen
 
@@ -129,10 +131,11 @@ def cpu_seconds(pid: int) -> float:
     return time.clock_gettime((~pid << 3) | 2)
 
 
-def make_model(kind: str = "llama") -> Path:
-    """A four-layer random-weight float32 model of tools/tiny_models/make_models.py. Created if it is missing."""
-    script = [sys.executable, str(ROOT / "tools/tiny_models/make_models.py"), str(ROOT / "models/four-layers")]
-    made = subprocess.run([*script, "--kind", kind, "--layers", "4"], check=True, capture_output=True, text=True)
+def make_model(kind: str = "llama", layers: int = 4) -> Path:
+    """A random-weight float32 model of tools/tiny_models/make_models.py. Created if it is missing."""
+    script = [sys.executable, str(ROOT / "tools/tiny_models/make_models.py"), str(ROOT / MODEL_FOLDERS[layers])]
+    flags = ["--kind", kind, "--layers", str(layers)]
+    made = subprocess.run([*script, *flags], check=True, capture_output=True, text=True)
     return Path(made.stdout.split()[-1])
 
 
