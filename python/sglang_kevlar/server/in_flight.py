@@ -24,6 +24,9 @@ from sglang_kevlar.worker.messages import as_resumed
 
 TokenizedRequest: TypeAlias = TokenizedGenerateReqInput | TokenizedEmbeddingReqInput
 
+#: After a failover, a response that is not streamed reports this often: trials and the stall end with its first output.
+RESUMED_JOURNAL_INTERVAL = 4
+
 
 class TextMismatchError(Exception):
     """The new group decoded a request's earlier tokens to another text, so the text cannot resume exactly."""
@@ -128,7 +131,12 @@ class SglangRequest(InFlight):
             message.mm_inputs = media.for_attempt(message.mm_inputs, by_value=other_host)
         if isinstance(self.outcome, RequestOutcome) and self.outcome.on_dispatch is not None:
             self.outcome.on_dispatch()
-        return message if resume is None else as_resumed(message, resume)
+        if resume is None:
+            return message
+        if not self.is_streamed and (message.sampling_params.stream_interval or 0) > RESUMED_JOURNAL_INTERVAL:
+            message.sampling_params = copy.copy(message.sampling_params)
+            message.sampling_params.stream_interval = RESUMED_JOURNAL_INTERVAL
+        return as_resumed(message, resume)
 
     def digest(self) -> bytes:
         return digest_of(self.message)
@@ -166,8 +174,8 @@ class SglangRequest(InFlight):
 def _journalled(message: TokenizedRequest, interval: int, continuable: bool) -> TokenizedRequest:
     """Turn a non-streaming request into a stream, so that the journal gets its tokens as they are generated.
 
-    SGLang reports a non-streaming request only every 50 tokens, and includes text that may later turn out to be part of
-    a stop string. In a stream it holds such text back, so the journal gets only text that stays.
+    SGLang's reports of a non-streaming request include text that may later turn out to be part of a stop string. In a
+    stream it holds such text back, so the journal gets only text that stays. A stream also reports its first token.
 
     A request that cannot be resumed stays as it is, and reports nothing before its end (`runtime.bootstrap` turns
     SGLang's interval off). If its group is lost, its client has seen nothing, and the request runs again.

@@ -229,7 +229,7 @@ class OutputProcessor:
             # The new group took the request for a new one, and so did not report what it recomputed.
             request.recomputed_now = entry.prompt_tokens - cached
             self._journal.mark_started(entry, request.recomputed_now)
-        steps = len(tokens) if request.has_stop_strings else 1
+        steps = len(tokens) if request.has_stop_strings or not request.is_streamed else 1
         last_output_at = request.waits_since if request.is_streamed and not is_first else None
         if len(tokens) and not request.is_probe:
             self.latency.tokens(now, now - request.waits_since, len(tokens), is_first, steps)
@@ -242,7 +242,7 @@ class OutputProcessor:
         if entry.redirects and len(tokens):
             # If no group had started the request, no work was lost.
             context = 0 if is_first and not entry.ever_started else entry.context_tokens - len(tokens)
-            # The first of several tokens was ready earlier, but its text could have become a stop string.
+            # The first of several tokens was ready earlier, but waited for a report, or for the end of a stop string.
             held_back_s = (now - request.begun_at) * (1 - 1 / steps)
             recomputed = request.recomputed_now
             redirect = self._events.resumed(entry.rid, recomputed, context - recomputed, held_back_s, last_output_at)

@@ -432,6 +432,23 @@ def test_prompt_is_hashed_once_however_often_the_request_migrates(monkeypatch):
     play(script)
 
 
+@pytest.mark.parametrize(
+    ("is_streamed", "interval", "intervals"), [(False, 50, [50, 4]), (False, 1, [1, 1]), (True, 50, [20, 20])]
+)
+def test_a_response_that_is_not_streamed_reports_rarely_until_it_fails_over(is_streamed, interval, intervals):
+    journal, message = Journal(ARGS, "i"), tokenized("a", [1], stream=is_streamed)
+    message.sampling_params.stream_interval = 20
+    entry = journal.open("a", 1, 10)
+    request = SglangRequest(entry, message, None, interval)
+    digest, sent = request.digest(), []
+    for group in range(2):
+        sent.append(request.for_attempt(journal.begin_attempt(entry, group, 1)))
+        journal.append_tokens(entry, [1, 2])
+        journal.fence(group, 1)
+    assert [each.sampling_params.stream_interval for each in sent] == intervals
+    assert request.digest() == digest
+
+
 # ---- text
 
 
