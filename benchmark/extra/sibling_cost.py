@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
 """The CPU time that --siblings costs while nothing fails, for each token and in an idle frontend.
 
-    python benchmark/extra/sibling_cost.py [--quick] [--pods 5] [--starts 3]
+    python benchmark/extra/sibling_cost.py [--quick] [--pods 5] [--starts 3] [--before CHECKOUT]
 
 Pods with siblings and pods without run at the same time, and each gets the same chats. With five pods, each has all
 four links. Two pods without siblings are the baseline, and a third is the control. The engines are paced.
+
+With --before, the baseline and the control are siblings too, which run an older checkout. All have a cluster key.
 """
 
 from __future__ import annotations
@@ -31,11 +33,16 @@ from options import parse_with_quick
 from servers import cpu_seconds, exit_on_sigterm, make_model
 from sglang_cpu import pacing
 from sglang_kevlar.config import keys
+from sglang_kevlar.kv.replication.protocol import PUBLISH_INTERVAL_S
 
 PACE = {pacing.VARIABLE: "slowdown=2,load_s=0.1"}
-SETUPS = {"siblings": {}, "siblings, KV to a sibling": {keys.ENVIRONMENT: keys.generate()}}
-BASELINE, CONTROL = "no siblings", "control"
+WITH_KV = "siblings, KV to a sibling"
+SETUPS = {"siblings": {}, WITH_KV: {keys.ENVIRONMENT: keys.generate()}}
+BASELINE, CONTROL = "baseline", "control"
 ALL, IDLE = "all, us a token", "idle frontend, % of a core"
+#: these two are parts of the others
+FRONTEND_AND_STORE, EXPORTER = "frontend and store", "replication on the scheduler's thread"
+RATIOS = (ALL, FRONTEND_AND_STORE, EXPORTER)
 #: CPU time, by the column of the table
 Costs = dict[str, float]
 
@@ -65,30 +72,43 @@ def measure(pods: Sequence[KevlarPod], args: argparse.Namespace) -> list[Costs]:
     def read_clocks() -> list[Costs]:
         return [{name: cpu_seconds(pid) for name, pid in each.items()} for each in processes]
 
+    def read_exporters() -> list[float]:
+        time.sleep(2 * PUBLISH_INTERVAL_S)
+        return [pod.server.group(0)["shadow"]["scheduler_cpu_s"] for pod in pods]
+
     asyncio.run(chat_with_all(pods, range(args.streams), 20))  # the warm-up
-    at_start = read_clocks()
+    exporters_at_start, at_start = read_exporters(), read_clocks()
     for number in range(1, args.rounds + 1):
         asyncio.run(chat_with_all(pods, range(number * args.streams, (number + 1) * args.streams), args.tokens))
     after_load = read_clocks()
+    exporters_s = [last - first for first, last in zip(exporters_at_start, read_exporters(), strict=True)]
+    before_idle = read_clocks()
     time.sleep(args.idle)
     costs, tokens = [], args.rounds * args.streams * args.tokens
-    for first, second, third in zip(at_start, after_load, read_clocks(), strict=True):
-        busy = {name: 1e6 * (second[name] - first[name]) / tokens for name in first}
-        costs.append(
-            {ALL: sum(busy.values()), **busy, IDLE: 100 * (third["frontend"] - second["frontend"]) / args.idle}
-        )
+    for number, after_idle in enumerate(read_clocks()):
+        busy = {name: 1e6 * (after_load[number][name] - first) / tokens for name, first in at_start[number].items()}
+        parts = {FRONTEND_AND_STORE: busy["frontend"] + busy["store"], EXPORTER: 1e6 * exporters_s[number] / tokens}
+        idle_s = after_idle["frontend"] - before_idle[number]["frontend"]
+        costs.append({ALL: sum(busy.values()), **busy, **parts, IDLE: 100 * idle_s / args.idle})
     return costs
 
 
 def start_and_measure(setup: str, args: argparse.Namespace, folder: Path) -> dict[str, Costs]:
     """The mean costs of a pod of the baseline, the control, and ``setup``."""
     with contextlib.ExitStack() as stack:
-        alone = stack.enter_context(running_pods(KevlarPod, 3, args.model, folder, env=PACE))
-        siblings = stack.enter_context(running_siblings(args.pods, args.model, folder, env=PACE | SETUPS[setup]))
-        for pod in siblings if SETUPS[setup] else ():
-            wait_for_kv_holder(pod.server)
-        costs = measure([*alone, *siblings], args)
-    parts = {BASELINE: costs[:2], CONTROL: costs[2:3], setup: costs[3:]}
+        env = PACE | SETUPS[setup]
+        if args.before is None:
+            others = stack.enter_context(running_pods(KevlarPod, 3, args.model, folder, env=PACE))
+        else:
+            older = env | {"PYTHONPATH": str(args.before / "python")}
+            others = stack.enter_context(running_siblings(args.pods, args.model, folder / "before", env=older))
+        siblings = stack.enter_context(running_siblings(args.pods, args.model, folder, env=env))
+        if setup == WITH_KV:
+            for pod in [*others, *siblings] if args.before else siblings:
+                wait_for_kv_holder(pod.server)
+        costs = measure([*others, *siblings], args)
+    control = len(others) - 1
+    parts = {BASELINE: costs[:control], CONTROL: [costs[control]], setup: costs[control + 1 :]}
     return {name: mean_of(part) for name, part in parts.items()}
 
 
@@ -97,18 +117,22 @@ def mean_of(costs: Sequence[Costs]) -> Costs:
 
 
 def rows_of(starts: Sequence[dict[str, Costs]]) -> list[list[str]]:
-    rows, baseline = [], [start[BASELINE][ALL] for start in starts]
+    def ratio(name: str, column: str) -> str:
+        costs, baseline = ([start[each][column] for start in starts] for each in (name, BASELINE))
+        return "" if name == BASELINE or not all(baseline) else report.ratio_over_starts(costs, baseline)
+
+    rows = []
     for name in starts[0]:
         costs = [start[name] for start in starts]
-        ratio = "" if name == BASELINE else report.ratio_over_starts([each[ALL] for each in costs], baseline)
         cells = (f"{value:.2f}" if column == IDLE else f"{value:.0f}" for column, value in mean_of(costs).items())
-        rows.append([name, ratio, *cells])
+        rows.append([name, *(ratio(name, column) for column in RATIOS), *cells])
     return rows
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", type=Path)
+    parser.add_argument("--before", type=Path, help="a checkout of an older commit, as the baseline")
     parser.add_argument("--pods", type=int, default=5, help="with siblings")
     parser.add_argument("--starts", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=3, help="of chats, in each start")
@@ -120,13 +144,14 @@ def main() -> None:
     exit_on_sigterm()
     before, starts = report.machine(), defaultdict(list)
     for _ in range(args.starts):
-        for setup in SETUPS:
+        for setup in [WITH_KV] if args.before else SETUPS:
             with tempfile.TemporaryDirectory() as folder:
                 starts[setup].append(start_and_measure(setup, args, Path(folder)))
             print(starts[setup][-1], file=sys.stderr, flush=True)
     print(report.describe(before))
+    ratios = [f"{column.split(',')[0]} / baseline" for column in RATIOS]
     for each in starts.values():
-        print(report.markdown(["pods", "all / baseline", *each[0][BASELINE]], rows_of(each)), end="\n\n")
+        print(report.markdown(["pods", *ratios, *each[0][BASELINE]], rows_of(each)), end="\n\n")
 
 
 if __name__ == "__main__":

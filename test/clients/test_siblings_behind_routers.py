@@ -101,6 +101,39 @@ def test_no_request_fails_or_changes_while_a_pod_cannot_reload(pods: list[Kevlar
     assert recomputed and max(recomputed) <= RECOMPUTED
 
 
+@pytest.mark.skipif(not ROUTERS.exists(), reason=f"no {ROUTERS} (scripts/setup --full makes it)")
+def test_a_restarted_pod_serves_next_turns_from_its_own_store(pods: list[KevlarPod], tmp_path: Path) -> None:
+    for pod in pods:
+        flush(pod.server)
+    for pod in pods:
+        wait_for_kv_holder(pod.server)
+    # A scheduler's count is by the length of the prompt, so each turn has another.
+    prompts = [tokens(2000 + 200 * seed, 200 + seed) for seed in range(7)]
+    question = tokens(10, 0)
+
+    def generate(url: str, prompt: list[int]) -> list[int]:
+        return request(prompt, 100, model=MODEL_NAME).run(url, TIMEOUT_S).token_ids[0]
+
+    with other_router("smg", [pod.url for pod in pods], tmp_path / "smg", "--policy", "cache_aware") as url:
+        chats = [(prompt, prompt + generate(url, prompt)) for prompt in prompts[1:]]
+        victim = max(pods, key=lambda pod: sum(len(prompt) in pod.faults.prefilled() for prompt, _ in chats))
+        contexts = [context for prompt, context in chats if len(prompt) in victim.faults.prefilled()]
+        stream = Streams(victim.server, [request(prompts[0], 400)])
+        stream.wait(100)
+        with victim.faults.slow_restarts():
+            victim.kill_rank()
+            (answer,) = stream.answers()
+        wait_for_siblings(pods)
+        for context in contexts:
+            generate(url, context + question)
+    contexts.append(prompts[0] + answer.token_ids[0][:100])  # what the pod had computed of the stream, at least
+    generate(victim.url, contexts[-1] + question)
+
+    recomputed = [victim.faults.prefilled()[len(context + question)] - len(question) for context in contexts]
+    assert answer.redirects and len(recomputed) >= 3
+    assert all(0 <= count <= 64 for count in recomputed), recomputed
+
+
 @pytest.mark.parametrize("n", [1, 3])
 @pytest.mark.parametrize("prompt_tokens", [POISON_TOKENS + 1, POISON_TOKENS - 10], ids=["prefill", "decode"])
 def test_a_request_that_kills_every_rank_takes_down_two_pods_at_most(

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from sglang_kevlar.kv.replication.checkpoints import Checkpoints
     from sglang_kevlar.kv.replication.loopback import LoopbackSender
+    from sglang_kevlar.kv.replication.own_copy import TeeSender
     from sglang_kevlar.kv.replication.sender import ShadowSender
 
 RECENT_CHECKPOINTS = 2
@@ -50,7 +51,11 @@ class _Progress:
 
 class CheckpointSender:
     def __init__(
-        self, checkpoints: Checkpoints, block: int, sender: ShadowSender | LoopbackSender, interval_tokens: int = 0
+        self,
+        checkpoints: Checkpoints,
+        block: int,
+        sender: ShadowSender | TeeSender | LoopbackSender,
+        interval_tokens: int = 0,
     ) -> None:
         """``block``: tokens per block. ``interval_tokens`` replaces the interval that ``checkpoints`` has chosen."""
         self._checkpoints, self._block, self._sender = checkpoints, block, sender

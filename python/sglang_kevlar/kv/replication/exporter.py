@@ -26,6 +26,7 @@ from sglang_kevlar.kv.replication.checkpoint_sender import KEPT_CHECKPOINTS, Che
 from sglang_kevlar.kv.replication.copy_kernel import to_device
 from sglang_kevlar.kv.replication.link_state import SentSequence, ShadowLink, Span
 from sglang_kevlar.kv.replication.loopback import LoopbackSender
+from sglang_kevlar.kv.replication.own_copy import Backfill, TeeSender
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.kv.replication.sender import ShadowSender
@@ -51,7 +52,7 @@ class Exporter:
         block: int,
         req_to_token: torch.Tensor,
         tree: Any,
-        sender: ShadowSender | LoopbackSender,
+        sender: ShadowSender | TeeSender | LoopbackSender,
         min_context: int,
         counters: ShadowCounters,
         step_tokens: int = 1,
@@ -104,6 +105,9 @@ class Exporter:
         self._is_link_new = False
         #: the finished sequences that the target may lack, the most valuable last
         self._behind: deque[SentSequence] = deque()
+        self._backfill = None
+        if isinstance(sender, TeeSender):
+            self._backfill = Backfill(sender, rows, block, self._cached, MAX_FINISHED)
 
     @property
     def has_run_out_of_memory(self) -> bool:
@@ -135,6 +139,8 @@ class Exporter:
         self._finished.clear()
         self._finished_tokens = 0
         self._behind.clear()
+        if self._backfill is not None:
+            self._backfill.sequences.clear()
 
     def before_result(self, batch: ScheduleBatch) -> None:
         """A forward pass has completed. SGLang has not processed its result, so none of its slots is freed yet."""
@@ -153,6 +159,8 @@ class Exporter:
         started = time.thread_time()
         if not is_decode:
             self._running.update({id(req): req for req in batch.reqs})
+        if is_due:
+            self._complete_own_copy()
         if is_due and len(self._running) > len(batch.reqs):
             self._collect_finished()
         if (link := self._current_link()) is not None:
@@ -173,6 +181,7 @@ class Exporter:
 
     def idle(self) -> None:
         started = time.thread_time()
+        self._complete_own_copy()
         self._collect_finished()
         self._has_backlog = self._is_decoding = False
         self._counters.running_tokens = self._counters.covered_tokens = 0
@@ -351,11 +360,16 @@ class Exporter:
         self._end(sequence.request)
         sequence.runs, was_left_out = False, self._budget.is_left_out(sequence.request)
         self._budget.release(sequence.request)
-        if total < self.min_context or sequence.content != self.content or was_left_out:
+        has_store = not was_left_out or self._backfill is not None
+        if total < self.min_context or sequence.content != self.content or not has_store:
             return
         had = len(sequence.tokens)
         sequence.tokens += tokens_of(req, had, max(had, total - total % self._block))
         sequence.next_token = tokens_of(req, len(sequence.tokens), len(sequence.tokens) + self._is_bigram)
+        if self._backfill is not None:
+            self._backfill.sequences.append(sequence)
+        if was_left_out:
+            return
         self._finished.append(sequence)
         self._finished_tokens += len(sequence.tokens)
         while len(self._finished) > MAX_FINISHED or self._finished_tokens > self._finished_limit:
@@ -366,6 +380,11 @@ class Exporter:
                 self._counters.dropped_tokens += len(oldest.tokens)
         if self._link is not None:
             self._behind.append(sequence)
+
+    def _complete_own_copy(self) -> None:
+        """Before `_collect_finished`: a sequence's last blocks go to both stores at once, in the export after that."""
+        if self._backfill is not None:
+            self._backfill.advance(() if self._checkpoints else self._finished)
 
     def _current_link(self) -> ShadowLink | None:
         link = self._sender.link

@@ -179,9 +179,14 @@ class StoreIndex:
 
     def discard(self, request: bytes) -> list[bytes]:
         """End a request, and remove those of its blocks that nothing else needs. Returns their keys."""
-        key, dropped = self._leaves.get(request), []
+        leaf = self._leaves.get(request)
         self.end_live(request)
-        while key is not None and (block := self._blocks[key]).idle:
+        return self.discard_up_from(leaf)
+
+    def discard_up_from(self, key: bytes | None) -> list[bytes]:
+        """Remove a block and its ancestors, as far as nothing else needs them. Returns their keys."""
+        dropped = []
+        while key is not None and (block := self._blocks.get(key)) is not None and block.idle:
             self._drop(key)
             dropped.append(key)
             key = block.parent

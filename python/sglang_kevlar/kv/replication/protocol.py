@@ -145,6 +145,8 @@ class EndedMessage(msgspec.Struct, frozen=True, kw_only=True, tag="ended"):
     requests: list[bytes]
     #: whether the blocks are dropped at once, because they are a checkpoint that a newer one replaces
     discard: bool = False
+    #: the last keys of further checkpoints to drop, which had no protection
+    leaves: list[bytes] = []
 
 
 class ForgetMessage(msgspec.Struct, frozen=True, kw_only=True, tag="forget"):

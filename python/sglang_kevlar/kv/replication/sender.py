@@ -12,8 +12,9 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import islice
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import numpy as np
@@ -89,6 +90,12 @@ class _Ended(NamedTuple):
     discard: bool
 
 
+class _Discard(NamedTuple):
+    """See `EndedMessage.leaves`."""
+
+    leaf: bytes
+
+
 class FaultInjector(Protocol):
     """Corrupts outgoing data for chaos tests (`chaos.fault_injection`)."""
 
@@ -121,14 +128,16 @@ class ShadowSender:
         links: Links,
         counters: ShadowCounters,
         fault_injector: FaultInjector | None = None,
+        last_window: int = 0,
     ) -> None:
         """``at`` is the source's group, epoch and rank. ``bandwidth`` is in bytes per second; 0 means no limit.
 
-        ``links`` provides sockets and transports. ``fault_injector`` injects faults in chaos tests.
+        ``links`` provides sockets and transports. ``fault_injector`` injects faults in chaos tests. Sessions are
+        named after their windows, whose numbers follow ``last_window``.
         """
         self._launch, self._at = launch, at
         #: number of the last window
-        self._last_window = 0
+        self._last_window = last_window
         self._layout = layout
         self._bandwidth = bandwidth
         self._counters = counters
@@ -145,7 +154,7 @@ class ShadowSender:
         #: everything (again).
         self.link: ShadowLink | None = None
         #: messages, which get their session and number when they are sent
-        self._queue: deque[tuple[ShadowLink, _Piece | _Ended | type[ForgetMessage]]] = deque()
+        self._queue: deque[tuple[ShadowLink, _Piece | _Ended | _Discard | type[ForgetMessage]]] = deque()
         #: bytes of copies that are not in the window yet
         self._staged = 0
         self._staged_lock = threading.Lock()
@@ -175,14 +184,21 @@ class ShadowSender:
         #: earliest time for the next parcel
         self._not_before = 0.0
         self._stopping = False
-        self._thread = threading.Thread(target=self._run, name="kevlar-shadow-sender", daemon=True)
 
-    def start(self) -> None:
+    def start(self, second: ShadowSender | None = None, on_wake: Callable[[], None] = lambda: None) -> None:
+        """The thread also runs ``second``, and calls ``on_wake`` before each step of that one.
+
+        Another thread would take the GIL from the scheduler twice as often.
+        """
+        senders = [self] if second is None else [self, second]
+        self._thread = threading.Thread(
+            target=self._run, args=(senders, on_wake), name="kevlar-shadow-sender", daemon=True
+        )
         self._thread.start()
 
     def stop(self) -> None:
         self._stopping = True
-        self._notify()
+        self.wake()
         self._thread.join()
 
     # -- the scheduler's side
@@ -190,7 +206,7 @@ class ShadowSender:
     def retarget(self, target: StoreAddress | None) -> None:
         if target != self._wanted:
             self._wanted = target
-            self._notify()
+            self.wake()
 
     def free_blocks(self) -> int:
         """How many more blocks may be queued now."""
@@ -203,21 +219,36 @@ class ShadowSender:
 
         The blocks are dropped if that link's session has ended before they are sent.
         """
-        link, runs, now = spans[0][0].link, spans[0][0].runs, clock.monotonic()
+        link = spans[0][0].link
         assert link is not None
+        count = self._queue_pieces(link, spans, rows, 0, spans[0][0].runs)
+        if len(self._queue) <= count:  # else the thread gets to these after an earlier item
+            self.wake()
+
+    def queue_unprotected(self, link: ShadowLink, spans: Sequence[Span], rows: Rows, first_block: int) -> None:
+        """Like `queue`, from block ``first_block`` of ``rows`` on, and without `wake`. The target may evict the blocks
+        as those of finished requests."""
+        self._queue_pieces(link, spans, rows, first_block, runs=False)
+
+    def discard(self, leaf: bytes) -> None:
+        """Tell the target to drop the unprotected checkpoint that ends with this block. Without `wake`."""
+        if (link := self.link) is not None:
+            self._queue.append((link, _Discard(leaf)))
+
+    def _queue_pieces(self, link: ShadowLink, spans: Sequence[Span], rows: Rows, first_block: int, runs: bool) -> int:
+        """Returns their number."""
         for sequence, first, last in spans:
             link.known.update(sequence.chain.keys[first:last])
             if runs:
                 link.running.add(sequence.request)
-        items, done = [], 0
+        items, done, now = [], first_block, clock.monotonic()
         for part, blocks in in_parcels(spans, self._parcel_blocks):
             items.append((link, _Piece(part, blocks, rows, done * self._layout.block_tokens, runs, now)))
             done += blocks
         with self._staged_lock:
-            self._staged += done * self._layout.block_bytes
+            self._staged += (done - first_block) * self._layout.block_bytes
         self._queue += items
-        if len(self._queue) <= len(items):  # else the thread gets to these after an earlier item
-            self._notify()
+        return len(items)
 
     def ended(self, request: bytes, discard: bool = False) -> None:
         """Tell the target that a request has finished, if the target considers it running. See `EndedMessage`."""
@@ -225,14 +256,14 @@ class ShadowSender:
             link.running.remove(request)
             self._queue.append((link, _Ended(request, discard)))
             if len(self._queue) <= 1:  # else the thread gets to this after an earlier item
-                self._notify()
+                self.wake()
 
     def flushed(self) -> None:
         """Tell the target to drop this rank's KV, because the local cache was flushed."""
         if (link := self.link) is not None:
             _forget_keys(link)
             self._queue.append((link, ForgetMessage))
-            self._notify()
+            self.wake()
 
     @property
     def waiting_tokens(self) -> int:
@@ -240,17 +271,22 @@ class ShadowSender:
         in_flight = 0 if (link := self.link) is None else link.in_flight_tokens
         return self._staged // self._layout.token_bytes + in_flight
 
-    def _notify(self) -> None:
+    def wake(self) -> None:
         os.eventfd_write(self._wake, 1)
 
     # -- the thread
 
-    def _run(self) -> None:
+    def _run(self, senders: Sequence[ShadowSender], on_wake: Callable[[], None]) -> None:
+        wait = partial(self._wait, senders)
         while not self._stopping:
-            if not (self._guarded(self._wait) and self._guarded(self._step)):
+            is_well = self._guarded(wait) and self._guarded(self._step)
+            for second in senders[1:]:
+                is_well &= second._guarded(on_wake) and second._guarded(second._step)
+            if not is_well:
                 time.sleep(1)
             self._counters.lag_ms = self._lag_ms()
-        self._disconnect()
+        for sender in senders:
+            sender._disconnect()
 
     def _guarded(self, act: Callable[[], None]) -> bool:
         """Run ``act``. On an unexpected exception, disconnect and return False."""
@@ -262,13 +298,18 @@ class ShadowSender:
             return False
         return True
 
-    def _wait(self) -> None:
+    @staticmethod
+    def _wait(senders: Sequence[ShadowSender]) -> None:
         """Block until there may be work: a reply, queued KV, or a timer."""
-        wake, timeout_ms = (self._wake, zmq.POLLIN), int(self._next_timer_s() * 1000) + 1
-        ready = zmq.zmq_poll([wake] if self._socket is None else [wake, (self._socket, zmq.POLLIN)], timeout_ms)
-        if is_woken := wake in ready:
-            os.eventfd_read(self._wake)
-        self._may_have_replies = len(ready) > is_woken
+        sources: Any = [
+            (source, zmq.POLLIN) for each in senders for source in (each._wake, each._socket) if source is not None
+        ]
+        timeout_s = min([each._next_timer_s() for each in senders])
+        ready = [source for source, _ in zmq.zmq_poll(sources, int(timeout_s * 1000) + 1)]
+        for each in senders:
+            if each._wake in ready:
+                os.eventfd_read(each._wake)
+            each._may_have_replies = each._socket in ready
 
     def _next_timer_s(self) -> float:
         """Each wakeup takes the GIL from the scheduler, so a link with nothing in flight sleeps until its heartbeat."""
@@ -429,6 +470,9 @@ class ShadowSender:
             self._queue.popleft()
             if link is self.link and isinstance(item, _Ended):
                 self._send_ends(link, item)
+            elif link is self.link and isinstance(item, _Discard):
+                number = self._next_sequence()
+                self._send(EndedMessage(session=self._session, sequence=number, requests=[], leaves=[item.leaf]))
             elif link is self.link and item is ForgetMessage:
                 self._send(ForgetMessage(session=self._session, sequence=self._next_sequence()))
 

@@ -277,6 +277,8 @@ class ShadowServer:
             for request in message.requests:
                 self._store.end(session.name + request, message.discard)
                 session.running.discard(request)
+            for leaf in message.leaves:
+                self._store.discard_up_from(leaf)
         elif isinstance(message, ForgetMessage):
             self._store.clear()
             session.clears = None

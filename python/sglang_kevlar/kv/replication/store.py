@@ -273,6 +273,10 @@ class ShadowStore(Store):
             else:
                 self._index.end_live(request)
 
+    def discard_up_from(self, leaf: bytes) -> None:
+        with self._lock:
+            self._dropped += self._index.discard_up_from(leaf)
+
     def end_all(self, source: bytes) -> None:
         """Mark all requests whose id starts with ``source`` as finished."""
         with self._lock:
