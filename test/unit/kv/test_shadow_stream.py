@@ -308,6 +308,24 @@ def test_session_of_a_silent_source_is_closed(world, monkeypatch):
     eventually(lambda: store.live(run[0]) == 1)
 
 
+def test_a_lost_source_keeps_only_the_share_of_its_requests_that_have_not_resumed(world, monkeypatch):
+    monkeypatch.setattr(server_module, "LOST_AFTER_S", 0.5)
+    monkeypatch.setattr(sender_module, "HEARTBEAT_INTERVAL_S", 0.05)
+    store = world.store(capacity=40)
+    lost, successor = (world.source(group=group).to(store).linked() for group in (0, 1))
+    resumed, waiting, new = sequence(1, 10), sequence(2, 6), sequence(3, 34)
+    lost.send(resumed, b"resumed").send(waiting, b"waiting")
+    successor.send(new[:1], b"new")
+    eventually(lambda: successor.sender.link.capacity == 20)
+    lost.to(None)
+    eventually(lambda: successor.sender.link.capacity == 40 - 16)
+    assert store.has(resumed) == 10  # reads the blocks, as a promotion does
+    eventually(lambda: successor.sender.link.capacity == 40 - 6)
+    assert store.store.count(resumed) == 10, "a next turn finds them until their memory is needed"
+    successor.send(new, b"new")
+    assert [store.store.count(keys) for keys in (resumed, waiting, new)] == [0, 6, 34]
+
+
 # -- which sources may open a session
 
 

@@ -34,6 +34,8 @@ class Block(msgspec.Struct, gc=False):
     pins: int = 0
     #: Logical time of the last use. A block is evicted after its children, and inherits their times then.
     used: int = 0
+    #: whether the rank has read the block, and so has had it in its pool
+    was_read: bool = False
 
     @property
     def idle(self) -> bool:
@@ -211,6 +213,20 @@ class StoreIndex:
         for request in [request for request in self._leaves if request.startswith(source)]:
             self.end_live(request)
 
+    def end_resumed(self, source: bytes) -> int:
+        """Mark those requests of a lost source as finished whose KV the rank has read to the end.
+
+        Returns the blocks of the source's other requests. A shared block counts for each.
+        """
+        waiting = 0
+        for request in [request for request in self._leaves if request.startswith(source)]:
+            leaf = self._blocks[self._leaves[request]]
+            if leaf.was_read:
+                self.end_live(request)
+            else:
+                waiting += leaf.depth + 1
+        return waiting
+
     def longest(self, keys: Sequence[bytes]) -> int:
         """The length of the longest prefix of ``keys`` that the store holds."""
         for count, key in enumerate(keys):
@@ -220,7 +236,9 @@ class StoreIndex:
 
     def pin(self, keys: Sequence[bytes]) -> None:
         for key in keys:
-            self._blocks[key].pins += 1
+            block = self._blocks[key]
+            block.pins += 1
+            block.was_read = True
         self._pinned.update(keys)
 
     def unpin(self, keys: Sequence[bytes]) -> None:

@@ -52,6 +52,9 @@ MAX_SESSIONS = 64
 POLL_INTERVAL_MS = 500
 #: a session is closed if its source is silent for this long
 SESSION_TIMEOUT_S = 60.0
+#: A source counts as lost once it has missed a heartbeat (`sender.HEARTBEAT_INTERVAL_S`). Until its session is closed,
+#: it keeps only the blocks of those requests that have not resumed here.
+LOST_AFTER_S = 7.0
 #: Messages of a session that wait for one on a slower connection. The source's window bounds their KV.
 MAX_EARLY_MESSAGES = 1000
 
@@ -78,6 +81,8 @@ class _Session:
     gone: list[bytes] = field(default_factory=list)
     #: the source's running requests that have blocks here
     running: set[bytes] = field(default_factory=set)
+    #: while the source counts as lost: the blocks of its requests that may yet resume here
+    waiting_blocks: int | None = None
 
     @property
     def name(self) -> bytes:
@@ -233,9 +238,15 @@ class ShadowServer:
         self._send(sender, accept)
 
     def _share(self) -> int:
-        """The blocks that each source may fill with running requests. Sources without any do not count."""
-        sources = sum(bool(each.running) for each in self._sessions.values())
-        return max(1, self._store.capacity(for_running=True) // max(1, sources))
+        """The blocks that each source may fill with running requests.
+
+        Sources without any do not count. A lost source's requests do not grow, so it keeps no more than they have.
+        """
+        sources = [each for each in self._sessions.values() if each.running]
+        capacity = self._store.capacity(for_running=True)
+        equal_share = capacity // max(1, len(sources))
+        lost = [min(each.waiting_blocks, equal_share) for each in sources if each.waiting_blocks is not None]
+        return max(1, (capacity - sum(lost)) // max(1, len(sources) - len(lost)))
 
     def _transport(self, sender: _Peer, name: str) -> Transport:
         for transport in self._ports[sender[0]].transports:
@@ -269,7 +280,7 @@ class ShadowServer:
         if message.sequence != session.next_sequence:
             raise TransportError(f"received frame {message.sequence}, expected {session.next_sequence}")
         session.next_sequence += 1
-        session.last_message_at = clock.monotonic()
+        session.last_message_at, session.waiting_blocks = clock.monotonic(), None
         session.acknowledge = True
         if isinstance(message, ParcelMessage):
             self._take(session, message, payload)
@@ -350,9 +361,12 @@ class ShadowServer:
             return
         self._timers_run_at = now
         for sender, session in list(self._sessions.items()):
-            if now - session.last_message_at > SESSION_TIMEOUT_S:
+            silent_s = now - session.last_message_at
+            if silent_s > SESSION_TIMEOUT_S:
                 # The source has crashed or changed its target. If it was only slow, its next message triggers a resync.
                 self._close(sender)
+            elif silent_s > LOST_AFTER_S and session.running:
+                session.waiting_blocks = self._store.end_resumed(session.name)
 
     def _send(self, receiver: _Peer, message: FromStore) -> None:
         number, name = receiver

@@ -282,6 +282,11 @@ class ShadowStore(Store):
         with self._lock:
             self._index.end_all_live(source)
 
+    def end_resumed(self, source: bytes) -> int:
+        """See `StoreIndex.end_resumed`."""
+        with self._lock:
+            return self._index.end_resumed(source)
+
     def clear(self) -> None:
         with self._lock:
             self._invalid = self._index.clear()
