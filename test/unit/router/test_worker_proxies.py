@@ -227,6 +227,40 @@ async def test_long_response_outlasts_a_rate_limit_on_polls_and_probes(fleet) ->
         assert await result == RIGHT and ours.tries == [1] and not ours.failovers
 
 
+#: what nginx sends beyond `limit_req` or `limit_conn`, and ingress-nginx for a Service without endpoints
+NGINX_503 = Reply(503, "<html><body><center><h1>503 Service Temporarily Unavailable</h1></center></body></html>")
+
+
+async def test_response_outlasts_nginxs_rate_limit_while_new_requests_go_elsewhere(fleet) -> None:
+    async with fleet(behind=behind(), **SHORT_LEASE) as ours:
+        proxy = ours.proxies[0]
+        result = await ours.begin(stream=False, tokens=100_000)
+        proxy.reply = NGINX_503
+        assert await asyncio.gather(*(ours.ask(tokens=3) for _ in range(4))) == [RIGHT] * 4
+        await eventually(lambda: proxy.intercepted.count("/model_info") > 30 or ours.failovers)
+        assert not ours.failovers and not result.done()
+        await ours.workers[0].die()
+        await eventually(lambda: ours.failovers)
+        result.cancel()
+
+
+@slow
+@pytest.mark.parametrize(
+    ("reply", "stream", "flags"),
+    [(NGINX_503, True, {}), (UNAVAILABLE, False, {}), (NGINX_503, False, {"hold_timeout": 1.0})],
+    ids=["a silent stream", "another proxy's 503", "after the hold timeout"],
+)
+async def test_worker_is_lost_although_its_proxy_keeps_a_request_open(fleet, reply, stream: bool, flags) -> None:
+    async with fleet(behind=behind(), **SHORT_LEASE | {"hold_timeout": 3600.0} | flags) as ours:
+        result = await ours.begin(stream, tokens=100_000)
+        if stream:
+            await eventually(lambda: ours.failover.groups.channels[0].has_streams)
+        ours.workers[0].hangs = True
+        ours.proxies[0].reply = reply
+        await eventually(lambda: ours.failovers)
+        result.cancel()
+
+
 async def test_worker_joins_behind_a_rate_limit_that_allows_no_burst(monkeypatch) -> None:
     monkeypatch.setattr(model_info, "THROTTLED_INTERVAL_S", 0.0)
     async with server() as worker, worker_proxy("mock", worker.url) as proxy:

@@ -9,8 +9,8 @@ from contextlib import suppress
 
 from sglang_kevlar.core.fleet import NO_REPLICA_FIELD
 from sglang_kevlar.router.workers import shutdown
-from sglang_kevlar.router.workers.http import WorkerHttp
-from sglang_kevlar.router.workers.model_info import ModelInfo
+from sglang_kevlar.router.workers.http import WorkerHttp, parsed
+from sglang_kevlar.router.workers.model_info import MODEL_INFO_PATHS, ModelInfo
 from sglang_kevlar.router.workers.probe import PROBE_INTERVAL_S, PROBE_TIMEOUT_S, SERVER_INFO_PATHS
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
@@ -18,6 +18,7 @@ from sglang_kevlar.router.workers.server_info import ServerFacts
 PROBE_RID_PREFIX = "kevlar-probe-"
 #: SGLang's health check takes a second on an idle worker.
 PAUSE_PROBE_S = 3.0
+_NGINX_503 = b"<center><h1>503 Service Temporarily Unavailable</h1></center>"
 
 
 async def generates_tokens(http: WorkerHttp, facts: ServerFacts, passing: Container[int] = (200,)) -> bool:
@@ -35,6 +36,19 @@ async def generates_tokens(http: WorkerHttp, facts: ServerFacts, passing: Contai
         except OSError:
             return False
     return await is_healthy(http, passing)
+
+
+async def may_be_throttled(http: WorkerHttp, seconds: float) -> bool:
+    """Whether a poll passes after all, or gets the page with which nginx enforces `limit_req` and `limit_conn`.
+
+    ingress-nginx sends the same page for a Service without endpoints. Envoy's and HAProxy's 503 differ from it.
+    """
+    try:
+        async with asyncio.timeout(seconds), http.stream(MODEL_INFO_PATHS[0], may_use_reserve=True) as (status, reply):
+            body = await reply.read()
+    except OSError:
+        return False
+    return ModelInfo.of(status, parsed(body)) is not None or (status == 503 and _NGINX_503 in body)
 
 
 async def is_healthy(http: WorkerHttp, passing: Container[int] = (200,)) -> bool:

@@ -110,6 +110,10 @@ class WorkerMonitor:
         #: Why the worker was silent at the last poll that has shown anything; empty if it was not.
         self._why_silent = ""
         self._was_throttled = False
+        #: Whether a proxy has answered the last poll in the worker's place.
+        self._was_from_proxy = False
+        #: Whether the worker has been silent for --lease, and is kept because a proxy may only throttle the polls.
+        self._is_spared = False
         #: The polls for failed requests: how many have begun, and the reply and number of the last one that has ended.
         self._shared_polls = 0
         self._shared_reply = _Reply()
@@ -147,7 +151,7 @@ class WorkerMonitor:
         """Whether the worker is alive after a request has failed there. Waits until it responds or its epoch ends.
 
         A request does not wait for a proxy if another worker serves, and the request has evidently not crashed this
-        one: it ``was_misrouted``, or other streams still get tokens.
+        one: it ``was_misrouted``, or other requests go on.
         """
         tokens = None
         while lifecycle.is_ready:
@@ -157,7 +161,9 @@ class WorkerMonitor:
                 break  # nothing speaks against the worker, and the wait would have no end
             has_output = tokens not in (None, self._tokens)
             tokens = self._tokens
-            may_leave = reply.is_from_proxy and (was_misrouted or has_output) and self._another_serves()
+            may_leave = (
+                reply.is_from_proxy and (was_misrouted or has_output or self._is_spared) and self._another_serves()
+            )
             if not reply.why_silent or may_leave:
                 break
             await asyncio.sleep(FAST_POLL_INTERVAL_S)
@@ -219,7 +225,9 @@ class WorkerMonitor:
                 self.silence = WorkerSilence(self._args)
             tokens = poll.tokens
             just_sent = channel.tokens_to_encode - encoded[0] if channel else 0
-            if silent_for >= self._args.lease + ENCODE_S_PER_MTOKEN * just_sent / 1e6:
+            is_overdue = silent_for >= self._args.lease + ENCODE_S_PER_MTOKEN * just_sent / 1e6
+            self._is_spared = is_overdue and await self._may_be_throttled(silent_for)
+            if is_overdue and not self._is_spared:
                 facts = FailureFacts(is_from_outside=await is_unreachable(self.http))
                 return Loss("hang", silent, now - silent_for, first_unanswered_at, facts)
             if not silent and channel is not None:
@@ -232,6 +240,16 @@ class WorkerMonitor:
             if self._has_lost_name():
                 return Loss("network", self._why_nameless(), now)
             self._on_suspicion(self._suspicion(silent))
+
+    async def _may_be_throttled(self, silent_for: float) -> bool:
+        """A proxy ends the requests of a worker that has exited, and a stream shows by itself whether one is alive.
+
+        So only requests that are still open and owe no token yet are waited for, and no longer than --hold-timeout.
+        """
+        channel = self.channel
+        has_silent_requests = channel is not None and channel.generates and not channel.has_streams
+        is_worth_waiting = has_silent_requests and silent_for < self._args.hold_timeout
+        return is_worth_waiting and self._was_from_proxy and await health.may_be_throttled(self.http, POLL_TIMEOUT_S)
 
     async def watch_for_stalls(self) -> NoReturn:
         """Tell the core when the worker stalls, and when it recovers. This sends nothing but a probe."""
@@ -274,6 +292,7 @@ class WorkerMonitor:
     def _note(self, reply: _Reply) -> str:
         """Returns why the worker is silent. A throttled poll leaves that as it was."""
         self._was_throttled = reply.is_throttled
+        self._was_from_proxy = reply.is_from_proxy
         if not reply.is_throttled:
             self._why_silent = reply.why_silent
         if reply.model is not None:
