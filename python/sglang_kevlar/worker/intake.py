@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
@@ -184,11 +185,14 @@ class GuardedIntake:
             scheduler_api.set_queue(queue, [req for req in queue if req.rid != rid])
 
 
-def guard_profiler(scheduler: Scheduler, make_profiler: Callable[[], None]) -> None:
+def guard_profiler(
+    scheduler: Scheduler, make_profiler: Callable[[], None], outside_pass: Callable[[], AbstractContextManager[None]]
+) -> None:
     """Call ``make_profiler`` to give the scheduler a profiler, now and after each failed profile.
 
     SGLang's profiler runs before each batch. If it cannot do what a client asked for earlier, for example write to a
-    directory, it raises there and crashes the scheduler. With this guard, only the profile ends.
+    directory, it raises there and crashes the scheduler. With this guard, only the profile ends. It also writes its
+    trace there, which can take minutes, so it runs in ``outside_pass``.
     """
     make_profiler()
     dispatch, before_batch = scheduler.profiler_manager._profile, scheduler.profiler_manager._profile_batch_predicate
@@ -201,10 +205,11 @@ def guard_profiler(scheduler: Scheduler, make_profiler: Callable[[], None]) -> N
 
     def guarded(batch: Any) -> None:
         try:
-            before_batch(batch)
+            with outside_pass():
+                before_batch(batch)
         except Exception:
             logger.exception("Profiling failed; the profile is stopped.")
             # The old profiler may be in the middle of a profile, so the next one starts with a new profiler.
-            guard_profiler(scheduler, make_profiler)
+            guard_profiler(scheduler, make_profiler, outside_pass)
 
     scheduler.profiler_manager._profile = checked

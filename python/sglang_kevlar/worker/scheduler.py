@@ -376,9 +376,18 @@ class KevlarScheduler(_Base):
 
     def init_profiler(self) -> None:
         if contract.holds("profiler-guard"):
-            guard_profiler(self, super().init_profiler)
+            guard_profiler(self, super().init_profiler, self._outside_pass)
         else:
             super().init_profiler()
+
+    @contextmanager
+    def _outside_pass(self) -> Iterator[None]:
+        """Work for an earlier control request, between a pass's heartbeat and its launch."""
+        self.heartbeat.control()
+        try:
+            yield
+        finally:
+            self._report_passes()
 
     def init_request_dispatcher(self) -> None:
         super().init_request_dispatcher()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -32,7 +33,7 @@ def scheduler() -> Any:
     def make() -> None:
         scheduler.profiler_manager = FakeProfiler()
 
-    guard_profiler(scheduler, make)
+    guard_profiler(scheduler, make, nullcontext)
     return scheduler
 
 
