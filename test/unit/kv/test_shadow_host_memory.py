@@ -20,6 +20,7 @@ from sglang_kevlar.kv import preparation
 from sglang_kevlar.kv.persistent import startup
 from sglang_kevlar.kv.persistent.memory import PoolMemory
 from sglang_kevlar.kv.preparation import has_own_limit, host_budget
+from sglang_kevlar.kv.replication import node_gpus
 from sglang_kevlar.kv.replication.connector import ReplicationConnector
 from sglang_kevlar.kv.replication.description import Description, Part, Slots
 from sglang_kevlar.kv.replication.host_memory import DROP_IN_MARGIN_SHARE, GIB, INDEX_BYTES, Allowance, allowance
@@ -128,6 +129,46 @@ def test_in_place_of_sglang_a_tight_pod_gets_no_store_and_no_standby(
 def test_in_place_of_sglang_all_pods_of_a_node_without_limits_take_a_quarter_of_it(gpus):
     pod = budget(1024, tp_size=gpus)
     assert pod._replace(ceiling=pod.drop_in_ceiling(gpus)).for_stores * 8 / gpus == 256 * GIB
+
+
+H100, MI300, NVSWITCH, BMC = (0x10DE, 0x030200), (0x1002, 0x120000), (0x10DE, 0x068000), (0x1A03, 0x030000)
+
+
+@pytest.mark.parametrize(
+    ("devices", "stores_gib"),
+    [
+        ([H100, BMC], 56),
+        ([MI300] * 2, 28),
+        ([H100] * 8 + [NVSWITCH] * 4, 7),
+        ([MI300] * 64, 7),  # partitions
+        ([BMC], 7),
+        (None, 7),
+    ],
+)
+def test_in_place_of_sglang_a_pod_without_a_limit_gets_its_gpus_part(monkeypatch, tmp_path, devices, stores_gib):
+    for number, (vendor, kind) in enumerate(devices or ()):
+        (device := tmp_path / "pci" / str(number)).mkdir(parents=True)
+        (device / "vendor").write_text(f"{vendor:#06x}\n")
+        (device / "class").write_text(f"{kind:#08x}\n")
+    monkeypatch.setattr(node_gpus, "PCI_DEVICES", tmp_path / "pci")
+    monkeypatch.setenv(drop_in.ENVIRONMENT, "1")
+    monkeypatch.setattr(cgroups, "memory_limit", lambda: None)
+    monkeypatch.setattr(cgroups, "available_memory", lambda: 224 * GIB)
+    view = SimpleNamespace(enable_hierarchical_cache=False, cpu_offload_gb=0)
+    on_gpu = msgspec.structs.replace(plan(KevlarArgs(worker_groups=1)), on_device=True)
+    assert preparation._budget(on_gpu, SimpleNamespace(view=view, join=None)).for_stores == stores_gib * GIB
+
+
+@pytest.mark.parametrize(("kind", "free_share"), [("finished", 0.5), ("running", 0.25)])
+def test_eight_pods_that_share_the_only_gpu_do_not_exhaust_their_node(kind: str, free_share: float):
+    """All stores measure at the same moment, and take all that they may."""
+    total = 224 * GIB
+    ceiling = budget(224, tp_size=1).drop_in_ceiling(gpus=1, node_gpus=1)
+    assert 8 * ceiling > total
+    each = 0
+    for _ in range(100):
+        each = min(ceiling, each + getattr(allowance(total - 8 * each, total, DROP_IN_MARGIN_SHARE), kind))
+        assert total - 8 * each >= free_share * total
 
 
 def test_in_place_of_sglang_the_stores_leave_a_quarter_of_the_memory_for_its_bursts():

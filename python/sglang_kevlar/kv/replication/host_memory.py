@@ -22,7 +22,7 @@ RANK_BYTES, PINNED_BYTES = 4 * GIB, GIB
 #: what a store's index takes for each block
 INDEX_BYTES = 600
 
-#: A launch in place of SGLang's server assumes so many GPUs on its node, each of which may have such a launch.
+#: A launch in place of SGLang's server assumes so many GPUs on its node, unless it finds fewer. Each may have a launch.
 GPUS_OF_A_NODE = 8
 #: what such a launch sets aside for its frontend and the frontend's standby
 FRONTENDS_BYTES = 2 * GIB
@@ -79,14 +79,17 @@ class HostBudget(NamedTuple):
         size = max(MIN_SHARE * self.free, size)
         return int(min(size, self.ceiling or size))
 
-    def drop_in_ceiling(self, gpus: int) -> int:
+    def drop_in_ceiling(self, gpus: int, node_gpus: int = 0) -> int:
         """The most for the stores of a launch on ``gpus`` GPUs, whose pod was sized for SGLang. 0 if none is spare.
 
         Without a limit of its own, the launch takes only its GPUs' part of what one launch on the whole node would.
+        ``node_gpus``: 0 if unknown. Pods that share a GPU each count all of it, and only `allowance` restrains them.
         """
+        is_counted = gpus <= node_gpus <= GPUS_OF_A_NODE
+        share_of_gpus = gpus / (node_gpus if is_counted else GPUS_OF_A_NODE)
         restart_peak = self.ranks
         spare = max(0, self.left - restart_peak - FRONTENDS_BYTES)
-        part_of_node = 1.0 if self.has_own_limit else min(1.0, gpus / GPUS_OF_A_NODE)
+        part_of_node = 1.0 if self.has_own_limit else min(1.0, share_of_gpus)
         return int(part_of_node * min(MAX_SHARE * self.free, spare / 2))
 
     def warning(self, stores: int, given_gib: float) -> str:
