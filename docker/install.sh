@@ -14,6 +14,10 @@ export PIP_BREAK_SYSTEM_PACKAGES=1 PIP_ROOT_USER_ACTION=ignore
 # imports below.
 python3 -m pip install --no-cache-dir --no-deps --no-build-isolation "$sources" httptools==0.9.0
 cd /
+# We override internals of uvicorn, so a version beyond our bound is replaced. One within it stays.
+uvicorn=$(python3 -c 'import importlib.metadata
+print(next(each for each in importlib.metadata.requires("sglang-kevlar") if each.startswith("uvicorn")))')
+python3 -m pip install --no-cache-dir --no-deps "$uvicorn"
 python3 -c 'import aiohttp, fastapi, httptools, jsonschema, msgspec, prometheus_client, psutil, uvicorn, uvloop, xxhash, yaml, zmq'
 packages=$(python3 -c 'import pathlib, sglang_kevlar; print(pathlib.Path(sglang_kevlar.__file__).parents[1])')
 upstream=$(python3 -c 'import importlib.util, pathlib

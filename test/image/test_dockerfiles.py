@@ -93,6 +93,16 @@ def test_any_user_can_create_links_among_flashinfers_cubins(tmp_path: Path, has_
     assert (folder / "export.lock").exists() != has_cubins and not (folder / "kernel.cubin").stat().st_mode & 0o002
 
 
+def test_the_image_gets_a_uvicorn_within_the_packages_bounds(tmp_path: Path) -> None:
+    script = (REPOSITORY / "docker/install.sh").read_text()
+    (step,) = re.findall(r'^uvicorn=.*?"\$uvicorn"$', script, re.DOTALL | re.MULTILINE)
+    (installed := tmp_path / "sglang_kevlar-1.dist-info").mkdir()
+    (installed / "METADATA").write_text("Name: sglang-kevlar\nRequires-Dist: uvloop\nRequires-Dist: uvicorn<9,>=8\n")
+    (tmp_path / "pip.py").write_text("import sys; print(*sys.argv[1:])")
+    done = subprocess.run(["sh", "-euc", step], cwd=tmp_path, check=True, timeout=60, capture_output=True, text=True)
+    assert done.stdout == "install --no-cache-dir --no-deps uvicorn<9,>=8\n"
+
+
 def tool(name: str) -> str:
     path = shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name)
     return path or pytest.skip(f"no {name} (scripts/setup --dev installs it)")
