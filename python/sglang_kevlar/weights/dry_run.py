@@ -41,8 +41,12 @@ def restart_outlook(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
 
 def _faster_load(view: Any, model: ModelConfig, is_asked_for: bool) -> str:
     """``is_asked_for``: whether the flags have ``--weight-cache-mode daemon``."""
+    no_daemon = ""
     if obstacle := support.unsupported(view, model):
         no_daemon = f"SGLang's weight cache daemons do not support {obstacle}"
+    elif not (is_asked_for or support.is_recommended(model)):
+        no_daemon = "SGLang's weight cache daemons are untested with this architecture"
+    if no_daemon:
         if "presharded" not in {each.value for each in LoadFormat}:
             return no_daemon
         return f"--load-format presharded loads faster, and needs a second copy on disk; {no_daemon}"

@@ -76,6 +76,7 @@ def install() -> None:
         return serve(rank, rendezvous)
 
     support.SHARING_DEVICES += ("cpu",)
+    support.BROKEN_ARCHITECTURES = support.BROKEN_ATTENTION = frozenset()  # a test shows that they fail
     process.serve = serve_on_cpu
 
 

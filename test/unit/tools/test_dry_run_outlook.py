@@ -70,6 +70,8 @@ RECOMMENDED = "That flag rules out weight updates"
         ({}, {}, RECOMMENDED),
         ({}, {"quantization": "fp8", "config": {"weight_block_size": [128, 128]}}, RECOMMENDED),
         ({}, {"quantization": "modelopt_fp4"}, "do not support the quantization modelopt_fp4"),
+        ({}, {"name": "Glm4MoeForCausalLM"}, "do not support the architecture Glm4MoeForCausalLM"),
+        ({}, {"name": "OlmoeForCausalLM"}, "are untested with this architecture"),
         ({}, {"is_fp4_experts": True}, "do not support FP4 experts"),
         ({"speculative_algorithm": "EAGLE"}, {}, "do not support speculative decoding"),
         ({"weight_cache_mode": "client"}, {}, "SGLang's weight cache daemons. Weight updates are refused"),
@@ -77,7 +79,9 @@ RECOMMENDED = "That flag rules out weight updates"
 )
 def test_a_dry_run_names_the_faster_load_that_fits_a_gpus_command(monkeypatch, flags, model, advice):
     text = restart_on_a_gpu(monkeypatch, flags, model)
-    assert text.endswith(advice) and ("--load-format presharded" in text) == ("not support" in advice)
+    assert text.endswith(advice) and ("--load-format presharded" in text) == (
+        "not support" in advice or "untested" in advice
+    )
 
 
 @pytest.mark.parametrize(
@@ -104,8 +108,11 @@ def restart_on_a_gpu(monkeypatch, flags, model, **ours) -> str:
     from kevlar_testing.fakes.frontend_fakes import plan
     from sglang_kevlar.weights import dry_run as weights
 
-    config = SimpleNamespace(quantization_config=model.get("config"))
+    config = SimpleNamespace(
+        quantization_config=model.get("config"), architectures=[model.get("name", "LlamaForCausalLM")]
+    )
     model = SimpleNamespace(**{"quantization": None, "is_fp4_experts": False, "hf_config": config} | model)
+    model.attention_arch = SimpleNamespace(name="MHA")
     monkeypatch.setattr(weights.ModelConfig, "from_server_args", lambda _: model)
     view = ServerArgs(model_path="org/model", device="cuda", **flags)
     on_gpu = msgspec.structs.replace(plan(KevlarArgs(**{"worker_groups": 1} | ours)), on_device=True)

@@ -28,9 +28,12 @@ EXPANDS = {"PYTORCH_CUDA_ALLOC_CONF": "max_split_size_mb:64, expandable_segments
 
 
 @pytest.fixture(autouse=True)
-def _model(monkeypatch: pytest.MonkeyPatch) -> None:
-    model = SimpleNamespace(quantization=None, is_fp4_experts=False, hf_config=None)
+def model(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    config = SimpleNamespace(architectures=["LlamaForCausalLM"])
+    model = SimpleNamespace(quantization=None, is_fp4_experts=False, hf_config=config)
+    model.attention_arch = SimpleNamespace(name="MHA")
     monkeypatch.setattr(model_override_base, "model_config_of", lambda _: model)
+    return model
 
 
 def prepared(asks: bool = True, argv: tuple[str, ...] = (), keep_kv: str = "auto", **flags: Any) -> LaunchPlan:
@@ -65,6 +68,36 @@ def test_an_unsupported_launch_starts_without_daemons_and_says_why(flags, variab
     assert not prepared(**flags).has_weight_daemons
     assert reason in caplog.text and "--weight-cache-mode daemon has no effect" in caplog.text
     assert not prepared(asks=False, **flags).slow_load_advice
+
+
+@pytest.mark.parametrize(
+    ("architecture", "starts", "is_recommended"),
+    [("Qwen3ForCausalLM", True, True), ("OlmoeForCausalLM", True, False), ("Glm4MoeForCausalLM", False, False)],
+)
+def test_only_a_tested_architecture_gets_the_advice_and_only_a_broken_one_is_refused(
+    model, caplog, architecture: str, starts: bool, is_recommended: bool
+) -> None:
+    model.hf_config.architectures = [architecture]
+    assert prepared().has_weight_daemons is starts
+    assert (f"do not support the architecture {architecture}" in caplog.text) is not starts
+    assert bool(prepared(asks=False).slow_load_advice) is is_recommended
+
+
+def test_a_model_with_mla_starts_without_daemons(model, caplog) -> None:
+    model.attention_arch.name = "MLA"
+    assert not prepared().has_weight_daemons and "do not support MLA" in caplog.text
+
+
+@pytest.mark.parametrize("is_b200", [False, True])
+def test_block_fp8_gets_no_daemons_on_a_gpu_that_repacks_its_scales(model, is_b200: bool) -> None:
+    from sglang.srt.runtime_context import override_platform
+
+    with override_platform(is_sm100=is_b200):
+        assert prepared().has_weight_daemons
+        model.quantization = "fp8"
+        model.hf_config.quantization_config = {"weight_block_size": [128, 128]}
+        assert prepared().has_weight_daemons is not is_b200
+        assert bool(prepared(asks=False).slow_load_advice) is not is_b200
 
 
 def test_vmm_fd_works_with_expandable_segments(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -18,11 +19,15 @@ class DaemonPreparation(PreparationPlugin):
         has_model = launch.server_args.model_path.lower() not in ("none", "dummy")
         if plan.kevlar.only_routes or not has_model or launch.view.weight_cache_mode == "client":
             return plan
-        from sglang_kevlar.weights.daemons.support import ADVICE  # imports SGLang
+        from sglang.srt.arg_groups.model_override_base import model_config_of
 
-        reason = _why_no_daemons(plan, launch)
+        from sglang_kevlar.weights.daemons import support  # imports SGLang
+
+        model = model_config_of(launch.server_args)
+        reason = _why_no_daemons(plan, launch, model)
         if not launch.asks_for_weight_daemons:
-            return plan if reason else replace(plan, slow_load_advice=ADVICE)
+            is_recommended = not reason and support.is_recommended(model)
+            return replace(plan, slow_load_advice=support.ADVICE) if is_recommended else plan
         if reason:
             logger.warning("--weight-cache-mode daemon has no effect: %s.", reason)
             return plan
@@ -36,12 +41,10 @@ class DaemonPreparation(PreparationPlugin):
         return "it cannot adopt the weights of --weight-cache-mode daemon" if plan.has_weight_daemons else None
 
 
-def _why_no_daemons(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
-    from sglang.srt.arg_groups.model_override_base import model_config_of
-
+def _why_no_daemons(plan: LaunchPlan, launch: ResolvedLaunch, model: Any) -> str:
     from sglang_kevlar.weights.daemons import support
 
-    if obstacle := support.unsupported(launch.view, model_config_of(launch.server_args)):
+    if obstacle := support.unsupported(launch.view, model):
         return f"SGLang's weight cache daemons do not support {obstacle}"
     if plan.keeps_on_device and not replace(plan, join=launch.join).reforms:
         return "--keep-kv on keeps the weights in GPU memory already"

@@ -16,6 +16,38 @@ from sglang_kevlar.upstream.releases import line_of, tested_version
 
 ADVICE = "With --weight-cache-mode daemon, a restart maps the weights instead. That flag rules out weight updates"
 
+#: Their logits are equal through daemons (test/e2e/test_daemon_architectures.py), so only they get the `ADVICE`.
+EQUAL_ARCHITECTURES = frozenset(
+    {
+        "Gemma2ForCausalLM",
+        "Gemma3ForCausalLM",
+        "GraniteForCausalLM",
+        "Lfm2ForCausalLM",
+        "LlamaForCausalLM",
+        "MistralForCausalLM",
+        "Phi3ForCausalLM",
+        "Qwen2ForCausalLM",
+        "Qwen2MoeForCausalLM",
+        "Qwen3ForCausalLM",
+        "Qwen3MoeForCausalLM",
+        "Qwen3_5MoeForCausalLM",
+    }
+)
+#: A rank gets only registered parameters and buffers. These keep other tensors, such as the experts' `correction_bias`,
+#: and fail after the whole load, as MLA does for its `w_kc`. DeepSeek V4 starts, but has given other logits.
+BROKEN_ARCHITECTURES = frozenset(
+    {
+        "BailingMoeV2ForCausalLM",
+        "BailingMoeV3ForCausalLM",
+        "BailingMoeV3VLForConditionalGeneration",
+        "DeepseekV4ForCausalLM",
+        "Ernie4_5_MoeForCausalLM",
+        "Glm4MoeForCausalLM",
+        "HYV3ForCausalLM",
+        "NemotronH_Omni_Reasoning_V3",
+    }
+)
+BROKEN_ATTENTION = frozenset({"MLA"})
 #: those whose tensors PyTorch can share between processes
 SHARING_DEVICES = ("cuda", "npu")
 #: With these fields of SGLang's arguments, ranks write to their weights, keep them elsewhere, or delay their load.
@@ -49,13 +81,24 @@ def unsupported(view: Any, model: Any) -> str:
         "--elastic-ep-backend": view.elastic_ep_backend not in (None, "none"),
         "FP4 experts": flags_api.has_fp4_experts(model),
         f"the quantization {model.quantization}": not has_plain_quantization(model),
+        f"the architecture {_architecture(model)}": _architecture(model) in BROKEN_ARCHITECTURES,
+        "MLA": model.attention_arch.name in BROKEN_ATTENTION,
     }
     if not why_not_startable():  # otherwise this release may lack the fields
-        obstacles |= _rare_obstacles(view)
+        obstacles |= _rare_obstacles(view, model)
     return next((name for name, holds in obstacles.items() if holds), "")
 
 
-def _rare_obstacles(view: Any) -> dict[str, object]:
+def is_recommended(model: Any) -> bool:
+    """For a launch that is not `unsupported`."""
+    return _architecture(model) in EQUAL_ARCHITECTURES
+
+
+def _architecture(model: Any) -> str:
+    return str((model.hf_config.architectures or [""])[0])
+
+
+def _rare_obstacles(view: Any, model: Any) -> dict[str, object]:
     shares_allocations = view.weight_cache_transport != "vmm_fd"
     return {
         **{option(field): getattr(view, field) for field in _UNSUPPORTED_FIELDS},
@@ -64,7 +107,15 @@ def _rare_obstacles(view: Any) -> dict[str, object]:
         "--startup-weight-load-mode overlap": view.startup_weight_load_mode == "overlap",
         **{f"expandable_segments in {name}": shares_allocations and _expands(name) for name in _ALLOCATOR_VARIABLES},
         _QUANTIZING_VARIABLE: os.environ.get(_QUANTIZING_VARIABLE),
+        "FP8 on this GPU, for which SGLang repacks the scales": model.quantization == "fp8" and _repacks_fp8_scales(),
     }
+
+
+def _repacks_fp8_scales() -> bool:
+    """On a B200 or B300. A rank then refuses the daemon's scales, because they have another shape than its own."""
+    from sglang.srt.runtime_context import get_platform
+
+    return bool(get_platform().is_sm100)
 
 
 def why_not_startable() -> str:
