@@ -105,6 +105,8 @@ EFFECTS = {
     "SGLANG_KEVLAR_DISABLE_SLOW_DETECTION": Effect("1", of_server("detects_slow_groups"), False),
     "SGLANG_KEVLAR_FLEET": Effect("on", of_server("in_fleet"), True),
     "SGLANG_KEVLAR_SIBLINGS": Effect("pods:30000", of_server("siblings"), "pods:30000"),
+    "SGLANG_KEVLAR_HOST_LABEL": Effect("ip-10-0-0-1.internal", of_server("host_label"), "ip-10-0-0-1.internal"),
+    "SGLANG_KEVLAR_ZONE": Effect("us-east-1a", of_server("zone"), "us-east-1a"),
     "SGLANG_KEVLAR_API_KEY": Effect("secret", partial(key_of_server_and_router, "api_key"), {"secret"}),
     "SGLANG_KEVLAR_ADMIN_API_KEY": Effect("secret", partial(key_of_server_and_router, "admin_api_key"), {"secret"}),
     "SGLANG_KEVLAR_WORKER_API_KEY": Effect("secret", of_router("worker_api_key"), "secret"),

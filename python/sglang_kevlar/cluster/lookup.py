@@ -21,7 +21,9 @@ LOOKUP_INTERVAL_S = 5.0
 class Names:
     """Several HOST:PORT. Every address is IP:PORT."""
 
-    def __init__(self, names: Sequence[str]) -> None:
+    def __init__(self, names: Sequence[str], prefers_ipv6: bool = False) -> None:
+        """``prefers_ipv6``: whether the servers listen on IPv6, which matters if a name has both kinds of address."""
+        self._prefers_ipv6 = prefers_ipv6
         self._hosts = {name: HostName(split_address(name)[0]) for name in names}
 
     async def refresh(self) -> None:
@@ -38,13 +40,19 @@ class Names:
         return list(chain.from_iterable(self.answers()))
 
     def answers(self) -> list[list[str]]:
-        """The addresses of each name. IPv6 counts only without IPv4, or one server would have two addresses."""
-        answers = []
-        for name, host in self._hosts.items():
-            _, port = split_address(name)
-            ipv4 = [address for address in host.known if ":" not in address]
-            answers.append(sorted(join_address(address, port) for address in ipv4 or host.known))
-        return answers
+        """The addresses of each name."""
+        return [self._addresses_of(name) for name in self._hosts]
+
+    def name_of(self, address: str) -> str:
+        """The first name that has the address; the address itself if none has."""
+        return next((name for name in self._hosts if address in self._addresses_of(name)), address)
+
+    def _addresses_of(self, name: str) -> list[str]:
+        """Those of one IP version, or one server would have two addresses."""
+        _, port = split_address(name)
+        known = self._hosts[name].known
+        preferred = [address for address in known if (":" in address) == self._prefers_ipv6]
+        return sorted(join_address(address, port) for address in preferred or known)
 
     def unresolved(self) -> dict[str, OSError]:
         """The names that have no address, each with the reason."""

@@ -16,7 +16,7 @@ from typing import Any, Literal, NoReturn, get_args, get_origin
 import msgspec
 
 from sglang_kevlar.config import address_flags, api_keys, command_help, deleted_settings, drop_in
-from sglang_kevlar.config.flag_table import FLAGS, KEY_ENVIRONMENT, fleet_from_environment, siblings_from_environment
+from sglang_kevlar.config.flag_table import FLAGS, KEY_ENVIRONMENT, VARIABLES, fleet_from_environment, from_environment
 from sglang_kevlar.config.plan import KevlarArgs
 
 GROUP_TITLE = "SGLang-Kevlar"
@@ -268,7 +268,7 @@ def split_args(argv: Sequence[str], in_file: Sequence[str] = ()) -> tuple[Kevlar
         exec_stock_server(theirs)
     values |= {name: tuple(value) for name, value in values.items() if isinstance(value, list)}
     try:
-        values["siblings"] = siblings_from_environment() if values.get("siblings") is None else values["siblings"]
+        values |= {field: from_environment(field) for field in VARIABLES if values.get(field) is None}
     except ValueError as error:
         parser.error(str(error))
     args = api_keys.with_worker_keys(KevlarArgs(**values))

@@ -24,6 +24,9 @@ NO_SLOW_DETECTION_ENVIRONMENT = "SGLANG_KEVLAR_DISABLE_SLOW_DETECTION"
 FLEET_ENVIRONMENT = "SGLANG_KEVLAR_FLEET"
 #: Environment variable that gives the value of --siblings, if the flag is not given.
 SIBLINGS_ENVIRONMENT = "SGLANG_KEVLAR_SIBLINGS"
+#: The same for --host-label and --zone. Kubernetes' downward API leaves one empty if the pod lacks the label.
+HOST_LABEL_ENVIRONMENT = "SGLANG_KEVLAR_HOST_LABEL"
+ZONE_ENVIRONMENT = "SGLANG_KEVLAR_ZONE"
 #: Without --drain-timeout, a drain ends once no response has made progress for so many seconds.
 DEFAULT_DRAIN_TIMEOUT_S = 60.0
 
@@ -57,11 +60,15 @@ def fleet_from_environment() -> bool:
     raise ValueError(f"environment variable {FLEET_ENVIRONMENT}: must be on or off, got {text!r}")
 
 
-def siblings_from_environment() -> str | None:
-    """Raises ValueError for an invalid value."""
-    value = os.environ.get(SIBLINGS_ENVIRONMENT, "").strip().strip("\"'")
-    if value and (problem := address_flags.usable_siblings(value)):
-        raise ValueError(f"environment variable {SIBLINGS_ENVIRONMENT}: {problem}")
+#: by field of `KevlarArgs`: the environment variable that gives its default
+VARIABLES = {"siblings": SIBLINGS_ENVIRONMENT, "host_label": HOST_LABEL_ENVIRONMENT, "zone": ZONE_ENVIRONMENT}
+
+
+def from_environment(field: str) -> str | None:
+    """``field``: one of `VARIABLES`. Raises ValueError for an invalid value."""
+    value = os.environ.get(VARIABLES[field], "").strip().strip("\"'")
+    if value and (problem := FLAGS[field].check(value)):
+        raise ValueError(f"environment variable {VARIABLES[field]}: {problem}")
     return value or None
 
 
@@ -197,6 +204,15 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             f"{SIBLINGS_ENVIRONMENT}.",
             address_flags.usable_siblings,
             metavar="HOST:PORT[,...]",
+        ),
+    ] = None
+    zone: Annotated[
+        str | None,
+        Flag(
+            "Availability zone of this server. KV cache is never replicated to a sibling in another zone. Default: the "
+            f"value of {ZONE_ENVIRONMENT}.",
+            address_flags.usable_name,
+            metavar="NAME",
         ),
     ] = None
     sibling_kv: Annotated[
@@ -889,8 +905,9 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     host_label: Annotated[
         str | None,
         Flag(
-            "Failure domain of this host. KV cache is replicated to a worker group with a different label if there is "
-            "one. Default: the hostname.",
+            "Failure domain of this host. KV cache is replicated to a worker group or sibling with a different label "
+            f"if there is one. A server also takes it from {HOST_LABEL_ENVIRONMENT}. Default: the hostname, and among "
+            "siblings the kernel's boot id.",
             address_flags.usable_name,
             metavar="NAME",
             remote="own",

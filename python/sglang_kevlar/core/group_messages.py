@@ -42,6 +42,8 @@ HAD_CRASHED = "had_crashed"
 START_S = "start_s"
 #: by feature: how many tokens of KV it can keep through a crash
 KV_REUSE_TOKENS = "kv_reuse_tokens"
+#: the bytes that all ranks together replicate for one token
+KV_TOKEN_BYTES = "kv_token_bytes"
 #: by name: what must be equal if two groups are to use each other's KV (`config.kv_identity`)
 KV_IDENTITY = "kv_identity"
 #: the part of `KV_IDENTITY` that has `Configuration.tensor_format`

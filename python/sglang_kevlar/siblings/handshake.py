@@ -20,6 +20,7 @@ from msgspec.msgpack import Decoder
 
 from sglang_kevlar.config.configuration import MAX_TEXT, SECRETS, Configuration
 from sglang_kevlar.siblings.connection import Authenticator, Connection, LinkClosedError, LinkError
+from sglang_kevlar.siblings.locations import Location
 from sglang_kevlar.siblings.protocol import (
     NONCE_BYTES,
     SIBLING_VERSION,
@@ -51,13 +52,14 @@ class Identity:
     key: bytes = field(repr=False)
     #: returns `Welcome.certificates`
     certificates: Callable[[], list[bytes]] = list
+    location: Location = field(default_factory=Location)
 
     def hello(self) -> Hello:
         return Hello(SIBLING_VERSION, secrets.token_bytes(NONCE_BYTES), self.launch, self.key_kind)
 
 
-async def as_borrower(connection: Connection, own: Identity, hello: Hello, certificate: bytes | None) -> str:
-    """Returns the lender's name. ``hello`` has been sent. ``certificate``: the lender's, with TLS. Raises LinkError."""
+async def as_borrower(connection: Connection, own: Identity, hello: Hello, certificate: bytes | None) -> Welcome:
+    """``hello`` has been sent. ``certificate``: the lender's, with TLS. Raises LinkError."""
     theirs = await _receive(connection, Hello)
     _compare(hello, theirs)
     connection.sent, connection.received = _authenticators(own.key, hello, theirs)
@@ -72,7 +74,7 @@ async def as_borrower(connection: Connection, own: Identity, hello: Hello, certi
     if refusal := (await _receive(connection, Decision)).refusal:
         raise MismatchError(" ".join(refusal.split()))
     connection.is_established = True
-    return welcome.name
+    return welcome
 
 
 async def receive_hello(connection: Connection) -> Hello:
@@ -86,7 +88,7 @@ async def as_lender(connection: Connection, own: Identity, theirs: Hello) -> str
     _compare(hello, theirs)
     connection.received, connection.sent = _authenticators(own.key, theirs, hello)
     await _receive(connection, Proof)
-    connection.send(Welcome(own.name, own.certificates()))
+    connection.send(Welcome(own.name, own.certificates(), own.location))
     introduction = await _receive(connection, Introduction)
     if differences := _differences(introduction.configuration, _without_secrets(own.configuration)):
         refusal = f"it has another model or other flags: {'; '.join(differences)}"[:MAX_TEXT]

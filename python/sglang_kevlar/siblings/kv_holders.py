@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import hashlib
 import logging
@@ -14,17 +15,25 @@ from urllib.parse import urlsplit
 from sglang_kevlar.config.addresses import join_address, split_address
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.group_messages import KV_IDENTITY
+from sglang_kevlar.core.group_messages import KV_IDENTITY, KV_TOKEN_BYTES
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.observability.rare_log import RareLog
+from sglang_kevlar.siblings.locations import describe_traffic
 from sglang_kevlar.siblings.source import Sibling, SiblingGroups
 
 logger = logging.getLogger(__name__)
 
-#: for the check that a sibling's store can be reached, and between two checks
-CONNECT_TIMEOUT_S, RETRY_INTERVAL_S = 3.0, 30.0
+#: for the check that a sibling's store can be reached
+CONNECT_TIMEOUT_S = 3.0
+#: The delay between two checks doubles up to the second value. The first may fail because the store is still starting.
+FIRST_RETRY_S, MAX_RETRY_S = 1.0, 30.0
+#: Each side of a ZeroMQ connection begins with this, apart from the padding between the first byte and the last.
+_ZMTP_SIGNATURE = b"\xff" + bytes(8) + b"\x7f"
+_UNREACHABLE = (
+    "Sibling %s gets no KV: its store cannot be reached (%s). Allow all TCP between siblings, also in a service mesh."
+)
 
 
 class KvHolders(RequestHooks):
@@ -55,7 +64,8 @@ class KvHolders(RequestHooks):
             channel, replica = sibling.channel, sibling.replica
             if channel is None or replica is None or not sibling.lends or not sibling.offer.takes_kv:
                 continue
-            if channel.place.endpoints and replica.kv_format == kv_format:
+            is_in_zone = self._source.neighbours.may_send_kv_to(sibling.address)
+            if channel.place.endpoints and replica.kv_format == kv_format and is_in_zone:
                 return channel
         return None
 
@@ -66,6 +76,10 @@ class KvHolders(RequestHooks):
         return hashlib.sha256(repr(parts).encode()).hexdigest()
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
+        location, token_bytes = self._source.neighbours.location, ready.init_info.get(KV_TOKEN_BYTES)
+        is_first_start = not self._identities
+        if is_first_start and location is not None and isinstance(token_bytes, int):
+            logger.info("%s.", describe_traffic(token_bytes, location))
         identity = ready.init_info.get(KV_IDENTITY)
         self._identities[channel.group] = sorted(identity.items()) if isinstance(identity, dict) else None
 
@@ -84,21 +98,32 @@ class KvHolders(RequestHooks):
             self._groups.notify_hooks()
 
     async def _reach_stores(self, sibling: Sibling, channel: Channel) -> None:
-        """A network policy may allow only the clients' port. KV that is sent in vain would be in no store at all."""
+        """A network policy may allow only the clients' port. Then the next sibling is tried, or no KV is sent."""
+        delay_s = FIRST_RETRY_S
         while sibling.channel is channel and sibling.replica is not None:
             try:
                 endpoints = tuple(_as_seen_from_here(each, sibling.address) for each in sibling.replica.stores)
-                first = urlsplit(next(filter(None, endpoints), ""))
-                async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    _, writer = await asyncio.open_connection(first.hostname, first.port)
-            except (OSError, ValueError) as error:
-                said = "Sibling %s gets no KV: its store cannot be reached (%s). Allow all TCP between siblings."
-                self._log("unreachable", said, channel.place.name, type(error).__name__)
-                await asyncio.sleep(RETRY_INTERVAL_S)
+                await greet_store(next(filter(None, endpoints), ""))
+            except (OSError, EOFError, ValueError) as error:
+                if delay_s > FIRST_RETRY_S:
+                    self._log("unreachable", _UNREACHABLE, channel.place.name, type(error).__name__)
+                await asyncio.sleep(delay_s)
+                delay_s = min(2 * delay_s, MAX_RETRY_S)
             else:
-                writer.close()
                 channel.place = dataclasses.replace(channel.place, endpoints=endpoints)
                 return
+
+
+async def greet_store(endpoint: str) -> None:
+    """Wait for the store's first bytes, because a sidecar accepts any connection. Raises OSError or EOFError."""
+    parts = urlsplit(endpoint)
+    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+        reader, writer = await asyncio.open_connection(parts.hostname, parts.port)
+        with contextlib.closing(writer):
+            writer.write(_ZMTP_SIGNATURE)  # a sidecar may wait for these, to guess the protocol
+            reply = await reader.readexactly(len(_ZMTP_SIGNATURE))
+    if (reply[0], reply[-1]) != (_ZMTP_SIGNATURE[0], _ZMTP_SIGNATURE[-1]):
+        raise ConnectionError("something else answers at the store's address")
 
 
 def _as_seen_from_here(endpoint: str, address: str) -> str:

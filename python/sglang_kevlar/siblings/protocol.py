@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from sglang_kevlar.config.configuration import MAX_RANKS, Configuration, Short, Text
 from sglang_kevlar.core.sibling_report import ServerId
+from sglang_kevlar.siblings.locations import Location
 
 #: Raise it with the first change to a message, or to what it carries, after a release.
 SIBLING_VERSION = 2
@@ -65,6 +66,7 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     name: Name
     #: the SHA-256 digests of the certificates that the lender may be serving; empty without TLS
     certificates: Annotated[list[bytes], Meta(max_length=8)] = []
+    location: Location = Location()
 
 
 class Introduction(msgspec.Struct, frozen=True, tag="introduction"):

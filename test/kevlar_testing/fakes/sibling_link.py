@@ -10,6 +10,7 @@ from typing import Any
 
 from sglang_kevlar.siblings.dialler import Dialler
 from sglang_kevlar.siblings.handshake import Identity
+from sglang_kevlar.siblings.neighbours import Neighbours
 from sglang_kevlar.siblings.source import Disconnect
 
 TIMEOUT_S = 60.0
@@ -20,6 +21,7 @@ class BorrowerEnd:
 
     def __init__(self, dialler: Dialler, port: int) -> None:
         self._events: asyncio.Queue[Any] = asyncio.Queue()
+        self.neighbours = Neighbours()
         dialler.source = self
         sibling = SimpleNamespace(address=f"127.0.0.1:{port}")
         sibling.link = self.link = dialler.dial(sibling)

@@ -3,7 +3,7 @@
 import pytest
 
 from sglang_kevlar.config import cli, keys
-from sglang_kevlar.config.flag_table import SIBLINGS_ENVIRONMENT, KevlarArgs, siblings_from_environment
+from sglang_kevlar.config.flag_table import SIBLINGS_ENVIRONMENT, KevlarArgs, from_environment
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest
 from sglang_kevlar.siblings.preparation import SiblingsPreparation
 
@@ -35,7 +35,7 @@ def test_the_flag_overrides_the_variable_and_implies_a_fleet(monkeypatch, flags,
 def test_a_value_that_is_no_address_is_an_error(monkeypatch, value):
     monkeypatch.setenv(SIBLINGS_ENVIRONMENT, value)
     with pytest.raises(ValueError, match="SGLANG_KEVLAR_SIBLINGS: must be HOST:PORT"):
-        siblings_from_environment()
+        from_environment("siblings")
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import dataclasses
 import hashlib
+import socket
 import ssl
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import msgspec
@@ -15,14 +17,16 @@ import pytest
 from starlette.responses import JSONResponse
 
 from kevlar_testing.certificates import certificate
+from kevlar_testing.fakes.relay_world import eventually
 from kevlar_testing.fakes.served_app import serving
 from kevlar_testing.fakes.sibling_link import borrowing
 from sglang_kevlar.config.configuration import Configuration, Flags
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.siblings import connection as connection_module
-from sglang_kevlar.siblings import handshake, route
+from sglang_kevlar.siblings import dialler, handshake, route
 from sglang_kevlar.siblings.connection import Connection, LinkError
 from sglang_kevlar.siblings.handshake import Identity
+from sglang_kevlar.siblings.locations import Location
 from sglang_kevlar.siblings.neighbours import Neighbours
 from sglang_kevlar.siblings.protocol import PATH, SIBLING_VERSION, Cancel, DiscardKv, Hello, Offer, Request
 from sglang_kevlar.siblings.route import LendingRoute, Links
@@ -302,3 +306,66 @@ async def test_a_link_refuses_a_huge_message_and_ends_if_the_other_side_does_not
     one.send(Request(1, "c", "", bytes(1500)))
     with pytest.raises(LinkError, match="does not read"):
         await receive(one)
+
+
+@contextlib.asynccontextmanager
+async def surveying(monkeypatch, names: list[str]):
+    """A server that follows the names, and opens no lasting link."""
+    monkeypatch.setattr(dialler, "LOOKUP_INTERVAL_S", 0.01)
+    neighbours = Neighbours()
+    neighbours.location = Location()
+    follower = dialler.Dialler(names, identity("borrower"), "127.0.0.1", 1, has_tls=False, lease_s=30)
+    follower.source = SimpleNamespace(neighbours=neighbours, linked=list)
+    follower.start()
+    try:
+        yield neighbours
+    finally:
+        await follower.close()
+
+
+@pytest.mark.io
+async def test_a_server_learns_where_its_siblings_are_and_keeps_no_link_for_that(monkeypatch) -> None:
+    there = Location("node-b", "0123", "zone-a")
+    async with (
+        lending(dataclasses.replace(identity("lender"), location=there)) as sibling,
+        lending(identity("other", attention_backend="x")) as other,
+        lending(identity("borrower")) as itself,
+        surveying(monkeypatch, [f"127.0.0.1:{each.port}" for each in (sibling, other, itself)]) as neighbours,
+    ):
+        assert await sibling.messages.get() == "detached"
+        await eventually(lambda: not neighbours.unlocated(0.0))
+        assert neighbours.locations == {f"127.0.0.1:{sibling.port}": there}
+        assert [*neighbours.rejections] == [f"127.0.0.1:{other.port}"]
+
+
+@pytest.mark.io
+async def test_a_link_passes_a_mesh_that_routes_by_the_name_of_the_service(monkeypatch) -> None:
+    getaddrinfo = socket.getaddrinfo
+
+    def look_up(name: str, *more, **options):
+        return getaddrinfo("127.0.0.1" if name == "pods.test" else name, *more, **options)
+
+    async def sidecar(scope, receive, send) -> None:
+        is_known = dict(scope["headers"])[b"host"] == f"pods.test:{port}".encode()
+        await (links.serve if is_known else JSONResponse({}, 503))(scope, receive, send)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    links = Links(RecordingLender(), identity("lender"), 30, Neighbours(), print)
+    async with serving(sidecar) as port, surveying(monkeypatch, [f"pods.test:{port}"]) as neighbours:
+        await eventually(lambda: neighbours.locations or neighbours.rejections)
+        assert [*neighbours.locations] == [f"127.0.0.1:{port}"]
+
+
+@pytest.mark.io
+@pytest.mark.parametrize("has_sibling", [False, True])
+async def test_a_name_whose_servers_never_answer_is_warned_of_once(monkeypatch, caplog, has_sibling: bool) -> None:
+    async with serving(JSONResponse({}, 503)) as port, lending(identity("lender")) as lender:
+        ports = [port, lender.port] if has_sibling else [port]
+        async with surveying(monkeypatch, [f"127.0.0.1:{each}" for each in ports]) as neighbours:
+            await eventually(lambda: neighbours.rejections and bool(neighbours.locations) == has_sibling)
+            monkeypatch.setattr(dialler, "UNLINKED_WARNING_AFTER_S", 0.0)
+            for _ in range(3):  # each lookup lists the addresses again
+                neighbours.listed = frozenset()
+                await eventually(lambda: neighbours.listed)
+    warnings = [each for each in caplog.messages if "no link has ever formed" in each]
+    assert [f"127.0.0.1:{port}: it answers 503" in each for each in warnings] == ([] if has_sibling else [True])

@@ -33,7 +33,7 @@ async def test_a_failed_lookup_does_not_move_the_kv_holder(monkeypatch, error: i
     monkeypatch.setattr(dialler, "LOOKUP_INTERVAL_S", 0.01)
     neighbours = Neighbours()
     follower = dialler.Dialler(["siblings.test:30000"], None, "0.0.0.0", 30000, has_tls=False, lease_s=1)
-    follower.source = SimpleNamespace(neighbours=neighbours)
+    follower.source = SimpleNamespace(neighbours=neighbours, linked=list)
     follower.start()
     try:
         await eventually(lambda: neighbours.listed)
@@ -42,5 +42,28 @@ async def test_a_failed_lookup_does_not_move_the_kv_holder(monkeypatch, error: i
         await eventually(lambda: resolver.failures > 2)
         assert neighbours.wanted(connected, [], 0.0) == connected
         assert len(neighbours.listed) == (len(HOSTS) if stay_listed else 0)
+    finally:
+        await follower.close()
+
+
+@pytest.mark.io
+@pytest.mark.parametrize(("host", "listed"), [("::", "[::1]:30000"), ("0.0.0.0", "127.0.0.1:30000")])
+async def test_a_dual_stack_name_gives_the_addresses_on_which_the_pods_listen(monkeypatch, host, listed) -> None:
+    getaddrinfo = socket.getaddrinfo
+
+    def look_up(name: str, port: int, *more: Any, **options: Any) -> list[Any]:
+        if name != "siblings.test":
+            return getaddrinfo(name, port, *more, **options)
+        addresses = {socket.AF_INET: "127.0.0.1", socket.AF_INET6: "::1"}
+        return [(family, socket.SOCK_STREAM, 0, "", (address, port)) for family, address in addresses.items()]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    neighbours = Neighbours()
+    follower = dialler.Dialler(["siblings.test:30000"], None, host, 30000, has_tls=False, lease_s=1)
+    follower.source = SimpleNamespace(neighbours=neighbours, linked=list)
+    follower.start()
+    try:
+        await eventually(lambda: neighbours.listed)
+        assert neighbours.listed == {listed}
     finally:
         await follower.close()
