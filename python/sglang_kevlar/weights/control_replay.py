@@ -375,7 +375,9 @@ class ReplayingControlRequests(ControlRequests):
         # Each frontend numbers the epochs of remote groups itself, so a previous frontend's numbers mean nothing.
         if not channel.remote and self._changes.has_all(channel.group, channel.epoch):
             channel.lifecycle.weights, channel.lifecycle.has_all_updates = self._changes.content, True
-            return None  # the group served an earlier frontend, and is up to date
+            # The group served an earlier frontend. A trainer may have paused or continued before it has connected.
+            self._groups.send(channel, self._changes.pause_state)
+            return None
         found, kept = channel.lifecycle.weights, self.kept_changes.get(channel.group)
         had: list[Any] = []
         if kept is not None:

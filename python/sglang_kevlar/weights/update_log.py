@@ -372,7 +372,7 @@ class UpdateLog:
         return self._after(self._changes, _Update(request, CHANGING)) is not self._changes
 
     def has_all(self, group: int, epoch: int) -> bool:
-        """Whether this epoch of a group had all updates when the file was read."""
+        """Whether this epoch of a group has all updates by the file's word, apart from the `pause_state`."""
         return self._had.get(group) == epoch
 
     def set_weights_id(self, channel: Channel, weights_id: str) -> None:
@@ -490,12 +490,13 @@ class UpdateLog:
         if len(self._recent) > _MAX_RECENT_UPDATES:
             self._settled = self._after(self._settled, self._recent.popleft())
         self._changes = changes
-        if update.is_confirmed or not isinstance(request, REVERSIBLE_UPDATES):
+        is_pause_state = isinstance(request, PauseGenerationReqInput | ContinueGenerationReqInput)
+        if not is_pause_state and (update.is_confirmed or not isinstance(request, REVERSIBLE_UPDATES)):
             self._had = {}  # groups that are not connected miss this update
         try:
             self._save()
         except OSError as error:
-            if isinstance(request, PauseGenerationReqInput | ContinueGenerationReqInput):
+            if is_pause_state:
                 # Trainers pause at every step. Refusing the call would leave requests waiting forever.
                 logger.error("cannot save the pause state for the next frontend: %s", error)
                 return
@@ -720,6 +721,11 @@ class UpdateLog:
     @property
     def paused(self) -> bool:
         return self._changes.pause is not None
+
+    @property
+    def pause_state(self) -> PauseGenerationReqInput | ContinueGenerationReqInput:
+        """The message that pauses a group, or lets it continue, as the others are."""
+        return self._changes.pause or ContinueGenerationReqInput(torch_empty_cache=False)
 
     @property
     def holds_new_requests(self) -> bool:

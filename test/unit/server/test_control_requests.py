@@ -27,6 +27,7 @@ from sglang.srt.managers.io_struct import (  # noqa: E402
     BeginWeightUpdateReqOutput,
     CheckWeightsReqInput,
     CheckWeightsReqOutput,
+    ContinueGenerationReqInput,
     DestroyWeightsUpdateGroupReqInput,
     DestroyWeightsUpdateGroupReqOutput,
     EndWeightUpdateReqInput,
@@ -1189,7 +1190,8 @@ async def test_after_a_frontend_crash_an_unconfirmed_adapter_is_unloaded(tmp_pat
     await begin(w.lora(load()))
     after = World(file=tmp_path / "log")
     preparing = [await begin(after.control.prepare(after.channel(group, up_to_date=False))) for group in (0, 1)]
-    assert [(group, type(message)) for group, message in after.sent] == [(0, UnloadLoRAAdapterReqInput)]
+    sent = [(group, type(message)) for group, message in after.sent]
+    assert sent == [(0, UnloadLoRAAdapterReqInput), (1, ContinueGenerationReqInput)]
     after.answer(0, LoRAUpdateOutput(success=False, error_message="it is not loaded"))
     assert await asyncio.gather(*preparing) == [None, None] and not after.changes.adapters
 
@@ -1202,6 +1204,22 @@ async def test_after_a_frontend_crash_weights_in_memory_serve_but_not_under_an_u
     assert after.sent[0][1].new_version == after.changes.label == "2+unconfirmed"
     after.answer(0, UpdateWeightVersionReqOutput())
     assert await preparing is None
+
+
+@pytest.mark.parametrize("was_paused", [False, True])
+async def test_a_group_that_connects_to_a_new_frontend_after_a_pause_or_its_end_keeps_its_weights(was_paused, tmp_path):
+    pause, resume = PauseGenerationReqInput(mode="retract"), ContinueGenerationReqInput(torch_empty_cache=False)
+    w = await two_groups(tmp_path / "log")
+    call = await begin(w.live(UpdateWeightsFromDistributedReqInput(names=[], dtypes=[], shapes=[])))
+    for group in (0, 1):
+        w.answer(group, UpdateWeightsFromDistributedReqOutput(success=True, message=""))
+    await call
+    w.control.broadcast(pause if was_paused else resume)
+    after = World(file=tmp_path / "log")
+    after.control.broadcast(missed := resume if was_paused else pause)
+    channel = after.channel(0, up_to_date=False)
+    assert await asyncio.wait_for(after.control.prepare(channel), 5) is None
+    assert channel.lifecycle.weights == w.changes.content and after.sent == [(0, missed)]
 
 
 async def test_a_group_that_connects_after_a_rollback_does_not_serve_its_half_of_the_update(tmp_path: Path) -> None:
