@@ -52,6 +52,7 @@ from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.history import History
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics, forget_dead_processes, shadow_gauges
+from sglang_kevlar.runtime.monitor.channels import sending_together
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.runtime.processes.shutdown import Stage
@@ -375,8 +376,9 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             self._submit(obj, probed_group.get())
         elif isinstance(obj, BatchTokenizedGenerateReqInput | BatchTokenizedEmbeddingReqInput):
             self._check(obj)
-            for item in obj:
-                self._submit(item)
+            with sending_together(self.failover.groups.channels.values()):
+                for item in obj:
+                    self._submit(item)
         elif isinstance(obj, AbortReq):
             if obj.abort_all:
                 self.calls.abort_all()

@@ -71,6 +71,28 @@ async def test_waiting_for_a_connection_ends_when_the_channel_closes():
 
 
 @pytest.mark.io
+async def test_a_scheduler_finds_all_messages_of_a_batch_once_it_finds_the_first():
+    with tempfile.TemporaryDirectory() as directory:
+        paths = Paths(directory)
+        channel = channel_of(paths, 1)
+        with channels.sending_together([channel]), pytest.raises(channels.ChannelFullError):
+            channel.send(AbortReq(rid="nobody reads"))
+        group = zmq.Context().socket(zmq.PULL)
+        group.connect(paths.channel(0, 1, "scheduler"))
+        assert await channel.connected()
+        with channels.sending_together([channel]):
+            for number in range(100):
+                channel.send(AbortReq(rid=str(number)))
+            assert not group.poll(50)
+        channel.send(AbortReq(rid="later"))
+        assert group.poll(5000)
+        assert [channels.io_struct.sock_recv(group, zmq.NOBLOCK).rid for _ in range(100)] == [*map(str, range(100))]
+        assert channels.io_struct.sock_recv(group).rid == "later"
+        channel.close()
+        group.close(linger=0)
+
+
+@pytest.mark.io
 async def test_connecting_times_out_if_the_group_never_connects(monkeypatch):
     monkeypatch.setattr(channels, "CONNECT_TIMEOUT_S", 0.1)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import zmq
@@ -73,6 +74,8 @@ class GroupChannel(Channel):
         self._readable = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._outputs.FD, self._on_readable)
+        #: the messages that wait for the end of `batching`; None outside of it
+        self._batch: list[Any] | None = None
 
     def assigns_shadow(self) -> bool:
         return self._assigns_shadow
@@ -89,9 +92,29 @@ class GroupChannel(Channel):
         if self.closed:
             return
         try:
-            io_struct.sock_send(self._requests, message, zmq.NOBLOCK)
+            if self._batch is None:
+                io_struct.sock_send(self._requests, message, zmq.NOBLOCK)
+            elif self._batch or self._requests.poll(0, zmq.POLLOUT):
+                self._batch.append(message)
+            else:
+                raise zmq.Again
         except zmq.Again:
             raise ChannelFullError(f"worker group {self.group} (epoch {self.epoch}) does not read its input") from None
+
+    @contextlib.contextmanager
+    def batching(self) -> Iterator[None]:
+        """What the block sends becomes the parts of one ZMQ message, which a scheduler finds all at once."""
+        batch = self._batch = []
+        try:
+            yield
+        finally:
+            self._batch = None
+            # The socket had room for the message, so it refuses only if the scheduler has exited since.
+            with contextlib.suppress(zmq.Again):
+                for part, message in enumerate(() if self.closed else batch, 1):
+                    io_struct.sock_send(
+                        self._requests, message, zmq.NOBLOCK | (zmq.SNDMORE if part < len(batch) else 0)
+                    )
 
     def _has_message(self) -> bool:
         return bool(int(self._outputs.get(zmq.EVENTS)) & zmq.POLLIN)
@@ -126,3 +149,13 @@ class GroupChannel(Channel):
         self._loop.remove_reader(self._outputs.FD)
         self._load.close()
         self._sockets.close()
+
+
+@contextlib.contextmanager
+def sending_together(channels: Iterable[Channel]) -> Iterator[None]:
+    """Each group of this host gets its requests of a batch in one step, so that it can prefill them together."""
+    with contextlib.ExitStack() as stack:
+        for channel in channels:
+            if isinstance(channel, GroupChannel):
+                stack.enter_context(channel.batching())
+        yield
