@@ -408,10 +408,10 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         int,
         Flag(
             "Record the tokens of a non-streaming request in the journal in batches of this size. A failover "
-            "recomputes the unrecorded ones.",
+            "generates the unrecorded ones again.",
             flag_values.at_least(1),
         ),
-    ] = 4
+    ] = 50
     shadow_memory: Annotated[
         float | None,
         Flag(
