@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from kevlar_testing.fakes import frontend_fakes  # noqa: F401  # before sglang
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure_detection import deadline
+from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader, HeartbeatWriter
 from sglang_kevlar.worker.intake import guard_profiler
+from sglang_kevlar.worker.scheduler import KevlarScheduler
 
 
 class FakeProfiler:
@@ -56,3 +63,18 @@ def test_a_failed_profile_is_stopped_and_another_one_can_start(scheduler: Any) -
         # The first batch ended the profile, and the others had a new profiler.
         assert scheduler.profiler_manager.batches == 2
     assert start(scheduler, "fine") == "started"
+
+
+def test_a_trace_that_takes_minutes_to_write_is_no_hang_and_the_pass_after_it_has_its_deadline(tmp_path: Path) -> None:
+    path, beats = str(tmp_path / "heartbeat"), []
+    scheduler = SimpleNamespace(heartbeat=HeartbeatWriter(path), profiler_manager=FakeProfiler())
+    scheduler._report_passes = partial(scheduler.heartbeat.forward, 0)
+    scheduler.profiler_manager._profile_batch_predicate = lambda batch: beats.append(HeartbeatReader(path).read())
+    guard_profiler(scheduler, lambda: None, partial(KevlarScheduler._outside_pass, scheduler))
+    start(scheduler, "fine", num_steps=1)
+    scheduler._report_passes()
+    scheduler.profiler_manager._profile_batch_predicate("a batch")
+
+    args = KevlarArgs()
+    assert deadline(beats[0], args) == 2 * args.control_timeout > 108
+    assert deadline(HeartbeatReader(path).read(), args) == args.hang_timeout
