@@ -12,6 +12,7 @@ import math
 from collections import Counter, OrderedDict, deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
+from itertools import count
 from random import Random
 from typing import NamedTuple, Protocol
 
@@ -42,6 +43,8 @@ PROMOTION_TOKEN_S = 1e-5
 #: Decode steps are simulated together for up to this long, or until a request arrives or ends.
 MAX_DECODE_S = 0.2
 
+_launches = count()
+
 
 @dataclass(eq=False)
 class Job:
@@ -54,6 +57,8 @@ class Job:
     ended_at: float = math.inf
     #: the cache hit of the attempt that made the first token
     cached_tokens: int = 0
+    #: the tokens of its prompt that its attempts have prefilled
+    prefilled_tokens: int = 0
     #: of the current attempt, once that has started
     prefill_left: int = 0
     #: resolved after the last token
@@ -107,6 +112,10 @@ class RadixCache:
             self._evictable_tokens -= self._evictable.popitem(last=False)[1]
         return True
 
+    def store(self, row: Row) -> None:
+        if self.acquire(row):
+            self.release(row)
+
     def release(self, row: Row) -> None:
         # The output takes space too, but a trace does not say which later prompt repeats it.
         freed: dict[Hashable, int] = {object(): row.output_tokens}
@@ -128,7 +137,13 @@ class Engine:
         self.gpu = gpu
         self.cache = RadixCache(gpu.pool_tokens)
         self.store = store
-        self.partner_store: RadixCache | None = None
+        #: those to which it replicates its KV
+        self.target_stores: list[RadixCache] = []
+        #: of a pod with siblings: its id, and that of the sibling that has its KV
+        self.server = str(next(_launches))
+        self.holder: str | None = None
+        #: the prompts that it has prefilled, the latest last
+        self.prefilled_rows: list[Row] = []
         self.listeners: list[Listener] = []
         self.queue: deque[Job] = deque()
         self.prefilling: list[Job] = []
@@ -170,6 +185,12 @@ class Engine:
                 batch.remove(job)
                 self.cache.release(job.row)
 
+    def send_backlog(self, store: RadixCache) -> None:
+        """What a new holder gets. This takes no time."""
+        for row in self.prefilled_rows:
+            if self.cache.cached_tokens(row) == row.prompt_tokens - 1:
+                store.store(row)
+
     def kill(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -209,6 +230,7 @@ class Engine:
                 cached_tokens += promoted_tokens
             if not job.generated:
                 job.cached_tokens = cached_tokens
+            job.prefilled_tokens += job.row.prompt_tokens - cached_tokens
             job.prefill_left = job.context_tokens - cached_tokens
             chunks[job] = min(budget, job.prefill_left)
             self.prefilling.append(self.queue.popleft())
@@ -225,8 +247,9 @@ class Engine:
         self.prefilling = [job for job in self.prefilling if job.prefill_left]
         self.decoding += done
         for job in done:
-            if self.partner_store is not None and self.partner_store.acquire(job.row):
-                self.partner_store.release(job.row)
+            self.prefilled_rows.append(job.row)
+            for store in self.target_stores:
+                store.store(job.row)
         self._generate(done, 1)
 
     def _decode(self, began_at: float, step_s: float, steps: int) -> None:

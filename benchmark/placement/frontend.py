@@ -27,10 +27,12 @@ from sglang_kevlar.core.journal import Attempt, Entry, Journal
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.queue_report import LAST_NEW_TOKEN_RATIO, RankReport
+from sglang_kevlar.core.sibling_report import SiblingReport
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.workers.monitor import FULL_KV_SHARE, POLL_INTERVAL_S
 from sglang_kevlar.router.workers.queue_signs import QueueSigns, Watch
+from sglang_kevlar.router.workers.sibling_holders import SiblingHolders
 from sglang_kevlar.router.workers.silence import RankLoad
 from sglang_kevlar.worker.queue_reporter import REPORT_INTERVAL_S
 
@@ -150,6 +152,8 @@ class PolledChannel(EngineChannel):
         lifecycle.is_kv_full = load.num_used_tokens > FULL_KV_SHARE * self.engine.gpu.pool_tokens
         lifecycle.report_queues(self._signs.update([load], self._watches.values(), load.timestamp), load.timestamp)
         lifecycle.passed_over = self._signs.passed_over
+        if self.engine.holder is not None:
+            lifecycle.sibling = SiblingReport(self.engine.server, self.engine.holder, PROMOTION_TOKEN_S)
         asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._poll)
 
 
@@ -220,7 +224,7 @@ class Frontend(Failover[TraceRequest]):
         self._requests = 0
         groups = WorkerGroups([self._source])
         super().__init__(args, Journal(args, "replay"), groups, self, FailoverEvents(metrics), metrics)
-        self.hooks.append(Partners(partners))
+        self.hooks += [Partners(partners), SiblingHolders(self.groups)]
         self._running = asyncio.ensure_future(self.run())
 
     def submit(self, job: Job) -> None:
@@ -240,7 +244,7 @@ class Frontend(Failover[TraceRequest]):
             "max_total_num_tokens": engine.gpu.pool_tokens,
             group_messages.HARDWARE: engine.gpu.name,
         }
-        if engine.store is not None:
+        if engine.store is not None and engine.holder is None:
             info[group_messages.PROMOTION_TOKEN_S] = PROMOTION_TOKEN_S
             info[group_messages.INHERITS_STORE] = True
             info[group_messages.KV_REUSE_TOKENS] = {"kv-replication": engine.store.pool_tokens}

@@ -38,6 +38,9 @@ class Deployment(NamedTuple):
     #: After a third of the requests, the last ``added`` replicas start, and the first ``killed`` crash in turn.
     added: int = 0
     killed: int = 0
+    #: With ``is_relay``: the replicas are sibling pods. Each has its KV in its own store and in that of the next one,
+    #: and loses its store when it is killed.
+    has_siblings: bool = False
 
     @property
     def is_steady(self) -> bool:
@@ -126,8 +129,11 @@ class _Run:
             self._loop.call_later(2 * replica * OUTAGE_S, self._kill, replica)
 
     def _start(self, replica: int) -> None:
-        store = self._stores[replica] if self._deployment.has_stores else None
-        engine = self._engines[replica] = Engine(self._deployment.gpus[replica], self._chance, store)
+        deployment, gpu = self._deployment, self._deployment.gpus[replica]
+        if deployment.has_siblings:
+            self._stores[replica] = RadixCache(STORE_POOLS * gpu.pool_tokens)
+        store = self._stores[replica] if deployment.has_stores or deployment.has_siblings else None
+        engine = self._engines[replica] = Engine(gpu, self._chance, store)
         self._assign_partners()
         for router in self._routers:
             router.add(replica, engine)
@@ -140,10 +146,16 @@ class _Run:
         self._loop.call_later(OUTAGE_S, self._start, replica)
 
     def _assign_partners(self) -> None:
-        ring = sorted(self._engines) if self._deployment.has_stores else []
+        ring = sorted(self._engines)
         for replica, partner in zip(ring, ring[1:] + ring[:1], strict=True):
-            self._partners[replica] = partner
-            self._engines[replica].partner_store = self._stores[partner]
+            engine, holder = self._engines[replica], self._engines[partner]
+            if self._deployment.has_stores:
+                self._partners[replica] = partner
+                engine.target_stores = [self._stores[partner]]
+            elif self._deployment.has_siblings and engine.holder != holder.server:
+                engine.holder = holder.server
+                engine.target_stores = [self._stores[replica], self._stores[partner]]
+                engine.send_backlog(self._stores[partner])
 
 
 def replay(rows: Sequence[Row], rule: Rule, deployment: Deployment, seed: int = 0) -> list[Job]:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import statistics
 from collections import Counter, deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S
@@ -60,6 +61,15 @@ class Speed:
         self.step_token_s = other.step_token_s
 
 
+class OrphanedKv(NamedTuple):
+    """The KV of an external worker that no longer serves, in the store of its sibling."""
+
+    #: what the worker had cached
+    prompts: PrefixIndex
+    #: the worker's `GroupLoad.hash_seed`
+    hash_seed: int
+
+
 @dataclass(eq=False, slots=True)
 class GroupLoad:
     """The frontend counts this itself, so it is never out of date."""
@@ -87,6 +97,8 @@ class GroupLoad:
     hash_seed: int = 0
     #: `KnownGroup.stored`
     stored: PrefixIndex = field(default_factory=PrefixIndex)
+    #: what that store has of other workers (`router.workers.sibling_holders`)
+    orphans: Sequence[OrphanedKv] = ()
     #: the time to promote a token from there; 0 if that is unknown
     promotion_token_s: float = 0.0
     speed: Speed = field(default_factory=Speed)
@@ -124,6 +136,10 @@ class GroupLoad:
         if not self.promotion_token_s:
             return ASSUMED_PROMOTION_SHARE
         return min(1.0, self.promotion_token_s / self.speed.prefill_token_s)
+
+    def orphaned_blocks(self, blocks: Sequence[int]) -> int:
+        """The length of the longest prefix of a prompt among the `orphans`."""
+        return max((orphan.prompts.matched(blocks) for orphan in self.orphans), default=0)
 
     def add(self, tokens: int, adapter: str | None) -> None:
         self.requests += 1

@@ -29,6 +29,9 @@ TIE_SHARE = 0.1
 EVICTED_TURNS_SHARE = 0.25
 #: How many prefills of a conversation it costs if routers keep it on different groups. Chosen likewise.
 SPLIT_PREFILLS = 6
+#: A conversation that is new to this router may have run on a lost worker, through another router. It then costs one
+#: prefill to pass over that worker's holder.
+UNSEEN_SPLIT_SHARE = 1 / SPLIT_PREFILLS
 #: a prime, for the rendezvous hash
 HASH_MODULUS = (1 << 61) - 1
 #: A group that is this many times slower than others gets only the requests for which they have no capacity.
@@ -159,7 +162,9 @@ class Comparison:
         self._traffic = rules.traffic
         prompt = list(demand.blocks)  # an array would make a new integer for each look-up
         self._cached_blocks = {load: load.lifecycle.prompts.matched(prompt) for load in groups}
-        self._longest = max(self._cached_blocks.values())
+        #: A holder stands in for the worker whose KV it has, so its store counts as that worker's cache would.
+        self._orphaned_blocks = {load: load.orphaned_blocks(prompt) for load in groups if load.orphans}
+        self._longest = max([*self._cached_blocks.values(), *self._orphaned_blocks.values()])
         #: the longest prefix that any group has cached: its length, and its blocks
         self.cached_tokens = demand.tokens_in(self._longest)
         self.prefix = prompt[: self._longest]
@@ -180,7 +185,7 @@ class Comparison:
         has_short_limit = 0 < demand.output_tokens < min(usual_steps, RESERVE_NEW_TOKENS)
         steps = demand.output_tokens if has_short_limit else usual_steps
         new_work = tail_cost(demand.context_tokens - self.cached_tokens, demand.context_tokens)
-        home, own_work = self._home(groups)
+        homes, own_work = self._homes(groups)
         split_work = ttft_weight * SPLIT_PREFILLS * traffic.foreign_share * own_work
 
         for load, work in self._prefill_work().items():
@@ -204,7 +209,9 @@ class Comparison:
                 weight = ttft_weight + others + eviction_weight * (load.turnover + mean_turnover)
                 # It delays later arrivals too, of which about as many queue behind it as are ahead of it.
                 miss_s = (work - new_work) * (weight * speed.prefill_token_s + ttft_weight * ahead_s / work)
-            split_s = 0.0 if load is home else split_work * speed.prefill_token_s
+            split_s = split_work * speed.prefill_token_s
+            if load in homes:
+                split_s *= homes[load]
 
             unpaid_s = miss_s + split_s - self.credit_s
             total_s = wait_s + prefill_s + eviction_s + batch_s + (unpaid_s if unpaid_s > 0 else 0.0)
@@ -219,7 +226,7 @@ class Comparison:
         work = {}
         holders = _only(demand.kv_holder, [*self._cached_blocks])
         for load, blocks in self._cached_blocks.items():
-            if load.stored.blocks or load in holders:
+            if load.stored.blocks or load.orphans or load in holders:
                 work[load] = prefill_work(demand, load, blocks)
                 continue
             if blocks not in by_blocks:
@@ -227,20 +234,32 @@ class Comparison:
             work[load] = by_blocks[blocks]
         return work
 
-    def _home(self, groups: Sequence[GroupLoad]) -> tuple[GroupLoad | None, float]:
-        """The group that all routers prefer for this conversation, by a rendezvous hash, and the `tail_cost` of the
-        conversation's own tokens. None if there is nothing to agree on."""
+    def _homes(self, groups: Sequence[GroupLoad]) -> tuple[dict[GroupLoad, float], float]:
+        """The groups that all routers prefer for this conversation, each with the share of `Cost.split_s` that it still
+        pays, and the `tail_cost` of the conversation's own tokens. No group if there is nothing to agree on.
+
+        A rendezvous hash names the home. The holder of a conversation's former home is a second one, and ``miss_s``
+        keeps the conversation on that of the two which has it.
+        """
         demand = self._demand
         needs_no_cache = demand.brings_kv or groups[0].lifecycle.known.worker_type == "decode"
         if needs_no_cache or not self._traffic.foreign_share:
-            return None, 0.0
+            return {}, 0.0
         position = self._traffic.first_own_block(demand.blocks, self._longest)
         if position >= len(demand.blocks):
-            return None, 0.0
+            return {}, 0.0
         key = demand.blocks[position]
         scores = [key * load.hash_seed % HASH_MODULUS for load in groups]
+        best_score = max(scores)
+        holders = [
+            holder
+            for holder, blocks in self._orphaned_blocks.items()
+            if blocks > position or any(key * orphan.hash_seed % HASH_MODULUS > best_score for orphan in holder.orphans)
+        ]
+        is_unseen = self._longest <= position
+        homes = {groups[scores.index(best_score)]: UNSEEN_SPLIT_SHARE if holders and is_unseen else 0.0}
         own_tokens = demand.context_tokens - demand.tokens_in(position)
-        return groups[scores.index(max(scores))], tail_cost(own_tokens, demand.context_tokens)
+        return homes | dict.fromkeys(holders, 0.0), tail_cost(own_tokens, demand.context_tokens)
 
     def credit_after(self, chosen: GroupLoad) -> float:
         """The prefix's credit once the request has gone to ``chosen``. A copy uses it up."""
@@ -286,8 +305,9 @@ def _missing_tokens(demand: Demand, load: GroupLoad, cached_blocks: int) -> tupl
     cached = stored = cached_blocks and demand.tokens_in(cached_blocks)
     if demand.kv_holder == load.lifecycle.group:
         stored = demand.context_tokens
-    elif load.stored.blocks:
-        stored = max(cached, demand.tokens_in(load.stored.matched(demand.blocks)))
+    elif load.stored.blocks or load.orphans:
+        stored_blocks = max(load.stored.matched(demand.blocks), load.orphaned_blocks(demand.blocks))
+        stored = max(cached, demand.tokens_in(stored_blocks))
     return demand.context_tokens - stored, stored - cached
 
 

@@ -219,7 +219,7 @@ class RequestRouter:
 
     def forget_prefixes(self, group: int) -> None:
         """Stop routing by this group's prefixes, because it gets other weights or is cordoned."""
-        self._loads[group].lifecycle.prompts.blocks.clear()
+        self._loads[group].lifecycle.prompts.blocks = OrderedDict()  # an `OrphanedKv` keeps the old ones
         self._loads[group].stored.blocks.clear()
 
     def sample_requests(self) -> None:

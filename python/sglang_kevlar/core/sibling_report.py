@@ -22,7 +22,7 @@ ServerId = Annotated[str, Meta(max_length=64)]
 class SiblingReport(msgspec.Struct, frozen=True):
     """Routers and servers are upgraded separately, so a new field needs a default."""
 
-    server: ServerId
+    server: Annotated[ServerId, Meta(min_length=1)]
     #: the sibling whose stores get this server's KV; empty if none does
     holder: ServerId = ""
     #: `GroupLoad.promotion_token_s` of this server's replicas

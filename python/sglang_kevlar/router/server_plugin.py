@@ -10,7 +10,7 @@ from fastapi import FastAPI
 from sglang.srt.server_args import ServerArgs
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.core.group_source import GroupSource
+from sglang_kevlar.core.group_source import Channel, GroupSource
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.integrity.server_plugin import IntegrityPlugin
 from sglang_kevlar.router.relay.service import Relay
@@ -65,9 +65,14 @@ class RouterPlugin(ServerPlugin):
             lambda wire_rid: client_request_of(wire_rid, self._failover.dispatcher, self._manager.rid_to_state),
             lambda channel, wire_rid: self._failover.token_sink(channel, wire_rid),
             args.moved_answers == "exact",
+            self._has_kv,
         )
         self._workers = source_of(args, self._paths, server_args, on_event, self._channels)
         return self._workers
+
+    def _has_kv(self, channel: Channel, wire_rid: str) -> bool:
+        request = self._failover.dispatcher.find(wire_rid, channel)
+        return request is not None and request.kv_holder == channel.group
 
     def attach(self, frontend: Frontend) -> None:
         self._manager, self._failover = frontend.manager, frontend.failover

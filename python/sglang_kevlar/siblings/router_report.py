@@ -1,20 +1,66 @@
-"""Adds the `SiblingReport` to the replies of ``/v1/loads`` that ask for it."""
+"""A server's side of the `SiblingReport`: which holder it names, and how the report gets into ``/v1/loads``."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 from starlette.datastructures import MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.sibling_report import REPORT_FIELD, REPORT_HEADER, SiblingReport
+from sglang_kevlar.siblings.source import SiblingGroups
+
+#: After this long the earlier holder lacks too much, however little a new one has.
+MAX_CATCH_UP_S = 30.0
 
 
 def server_id(launch_id: str) -> str:
     """The launch's id itself is not for clients: it names files, and is a ticket for the weights."""
     return hashlib.sha256(b"sglang-kevlar server: " + launch_id.encode()).hexdigest()[:16]
+
+
+class ReportedHolder(RequestHooks):
+    """Follows the sibling that has this server's KV, which is not always the one that gets it.
+
+    A new holder has nothing at first. A router that sent it all streams would make it prefill them at once, while the
+    earlier holder may still have their KV. A server without a replica sends nothing, so its last holder stays.
+    """
+
+    def __init__(self, failover: Failover[Any], source: SiblingGroups) -> None:
+        self._failover = failover
+        self._source = source
+        #: `SiblingReport.holder`
+        self.server = ""
+        self._is_catching_up = False
+        #: when that holder was last up to date (monotonic time)
+        self._complete_at = clock.monotonic()
+
+    def _receiver(self) -> str:
+        groups = self._failover.groups
+        holders = set(map(groups.shadow_holder, groups.channels))
+        lent = (sibling.replica for sibling in self._source.table.groups.values() if sibling.id in holders)
+        return next((replica.server for replica in lent if replica is not None), "")
+
+    async def poll(self) -> None:
+        receiver, now = self._receiver(), clock.monotonic()
+        if receiver == self.server or not self._failover.groups.channels:
+            self._complete_at = now
+        elif now - self._complete_at > MAX_CATCH_UP_S:
+            self.server = receiver
+        elif receiver and not self._is_catching_up:
+            self._is_catching_up = True
+            self._failover.spawn(self._catch_up())
+
+    async def _catch_up(self) -> None:
+        if await self._failover.groups.send_backlog(MAX_CATCH_UP_S):
+            self.server = self._receiver() or self.server
+        self._is_catching_up = False
 
 
 class ReportInLoads:

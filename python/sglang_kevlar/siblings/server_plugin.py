@@ -39,7 +39,7 @@ from sglang_kevlar.siblings.lent_requests import LentRequests
 from sglang_kevlar.siblings.outputs import BorrowerMessages, LentOutputs
 from sglang_kevlar.siblings.protocol import DiscardKv, KeyKind
 from sglang_kevlar.siblings.route import LendingRoute, Links
-from sglang_kevlar.siblings.router_report import ReportInLoads, server_id
+from sglang_kevlar.siblings.router_report import ReportedHolder, ReportInLoads, server_id
 from sglang_kevlar.siblings.source import Sibling, SiblingGroups
 from sglang_kevlar.weights.server_plugin import WeightsPlugin
 
@@ -58,7 +58,6 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._plan = plan
         self._paths = paths
         self._weights = weights
-        self._server = server_id(plan.launch_id)
         #: until when this frontend lends nothing because of a control request (monotonic time)
         self._suspended_until = 0.0
         #: Until when a pause that has recalled the borrowed requests keeps them here. The pause itself begins later.
@@ -85,11 +84,14 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         failover, source = frontend.failover, self._source
         self._frontend = frontend
         self._failover = failover
+        self._server = server_id(self._plan.launch_id)
         self._kv = KvHolders(failover, source, self._exchanges_kv)
         requests = LentRequests(frontend.manager, failover)
         self._lender = Lender(failover, requests.open, self._kv.stores_of, self._why_not_lend, self._server)
         self._borrower = Borrower(failover, source, self._why_not_borrow, self._kv.holder_for, self._on_approximate)
-        failover.hooks += [self._borrower, self._lender, LentOutputs(failover, self._lender), self._kv, self]
+        self._holder = ReportedHolder(failover, source)
+        outputs = LentOutputs(failover, self._lender)
+        failover.hooks += [self._borrower, self._lender, outputs, self._kv, self._holder, self]
         failover.discards.pass_on = frontend.manager.discard_replicated_kv
         lease_s = self._plan.kevlar.lease
         self._links = Links(self._lender, self._own, lease_s, source.neighbours, self._discard_kv)
@@ -225,12 +227,10 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
     def _report(self) -> SiblingReport:
         self._handover.on_router_poll()
         groups = self._failover.groups
-        holders = set(map(groups.shadow_holder, groups.channels))
-        lent = (sibling.replica for sibling in self._source.linked() if sibling.id in holders)
         loads = map(groups.router.load_of, groups.channels)
         return SiblingReport(
             server=self._server,
-            holder=next((replica.server for replica in lent if replica is not None), ""),
+            holder=self._holder.server,
             promotion_token_s=max((load.promotion_token_s for load in loads), default=0.0),
             is_leaving=self._frontend.manager.gracefully_exit,
         )

@@ -8,11 +8,16 @@ import signal
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
+
+import httpx
 
 from kevlar_testing import shared_memory
 from kevlar_testing.e2e.pods import KevlarPod, running_siblings, wait_for_kv_holder
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.waiting import eventually
 from sglang_kevlar.config import keys
+from sglang_kevlar.core.sibling_report import REPORT_FIELD, REPORT_HEADER
 
 #: the flags of the router without SGLang
 RELAY_MODE = ("--router-mode", "relay")
@@ -44,6 +49,11 @@ class PodFleet:
     def wait_for_kv_holders(self) -> None:
         for pod in self.survivors():
             wait_for_kv_holder(pod.server)
+        eventually(self._holders_are_reported, 60)
+
+    def _holders_are_reported(self) -> bool:
+        reports = [_report_of(pod) for pod in self.survivors()]
+        return {report["holder"] for report in reports} <= {report["server"] for report in reports}
 
     def signal(self, index: int, sig: signal.Signals) -> None:
         """As in a container, SIGTERM reaches only the first process, and any other signal all of them at once."""
@@ -61,6 +71,10 @@ class PodFleet:
             _signal_all(pids, signal.SIGKILL)
             for file in shared_memory.DIRECTORY.glob(f"*{self._launch_ids[index]}*"):
                 file.unlink(missing_ok=True)
+
+
+def _report_of(pod: KevlarPod) -> dict[str, Any]:
+    return httpx.get(f"{pod.url}/v1/loads", headers={REPORT_HEADER: b"1"}, timeout=60).json()[REPORT_FIELD]
 
 
 def _signal_all(pids: Sequence[int], sig: signal.Signals) -> None:

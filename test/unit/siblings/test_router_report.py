@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
 import httpx
 import msgspec
 import pytest
 from starlette.responses import JSONResponse
 
+from kevlar_testing.event_loops import VirtualLoop, run_virtual
 from kevlar_testing.fakes.relay_world import eventually, respond_json, router, worker
 from sglang_kevlar.core.sibling_report import REPORT_HEADER, SiblingReport
 from sglang_kevlar.router.workers import monitor
-from sglang_kevlar.siblings.router_report import ReportInLoads
+from sglang_kevlar.siblings.router_report import MAX_CATCH_UP_S, ReportedHolder, ReportInLoads
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
@@ -46,3 +50,50 @@ async def test_the_router_keeps_a_workers_last_valid_report(monkeypatch):
         loads[0]["num_running_reqs"] = 3
         await eventually(lambda: lifecycle.foreign_requests)
         assert lifecycle.sibling == REPORT
+
+
+class Pod:
+    """Stands in for the core of a server whose siblings "a" and "b" have the group ids 1 and 2."""
+
+    spawn = staticmethod(asyncio.ensure_future)
+
+    def __init__(self) -> None:
+        self.groups = self
+        self.channels = {0: "the replica"}
+        self.receiver: int | None = 1
+        self.has_backlog = False
+        lenders = [SimpleNamespace(id=1 + at, replica=SimpleNamespace(server=name)) for at, name in enumerate("ab")]
+        self._holder = ReportedHolder(self, SimpleNamespace(table=SimpleNamespace(groups=dict(enumerate(lenders)))))
+
+    def shadow_holder(self, group: int) -> int | None:
+        return self.receiver
+
+    async def send_backlog(self, timeout_s: float) -> bool:
+        await asyncio.sleep(0.5)
+        return not self.has_backlog
+
+    async def holder_after(self, seconds: float) -> str:
+        for _ in range(int(10 * seconds)):
+            await self._holder.poll()
+            await asyncio.sleep(0.1)
+        return self._holder.server
+
+
+@pytest.mark.parametrize(
+    ("change", "holders"),
+    [
+        ({"receiver": 2}, ["b", "b"]),
+        ({"receiver": 2, "has_backlog": True}, ["a", "b"]),
+        ({"receiver": None}, ["a", ""]),
+        ({"channels": {}}, ["a", "a"]),
+    ],
+    ids=["new holder", "new holder lacks the backlog", "no holder", "no replica"],
+)
+def test_a_server_names_the_holder_that_has_its_kv(change, holders):
+    async def main() -> None:
+        pod = Pod()
+        assert await pod.holder_after(2 * MAX_CATCH_UP_S) == "a"
+        vars(pod).update(change)
+        assert [await pod.holder_after(2), await pod.holder_after(MAX_CATCH_UP_S)] == holders
+
+    run_virtual(main(), VirtualLoop())

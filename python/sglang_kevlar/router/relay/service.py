@@ -34,6 +34,7 @@ from sglang_kevlar.router.workers import own_trouble
 from sglang_kevlar.router.workers.adapters import adapter_of
 from sglang_kevlar.router.workers.admin_key import admin_key_of
 from sglang_kevlar.router.workers.http import WorkerHttp
+from sglang_kevlar.router.workers.sibling_holders import SiblingHolders
 from sglang_kevlar.router.workers.table import ExternalWorker
 from sglang_kevlar.router.workers.worker_channel import ChannelTask, WorkerChannel
 from sglang_kevlar.server import fast_path, request_ids
@@ -96,7 +97,7 @@ class Relay(RequestHooks):
         self._make_attempt = partial(RelayAttempt, context)
         #: for a graceful shutdown
         self.responses = RelayedResponses()
-        failover.hooks.append(self)
+        failover.hooks += [self, SiblingHolders(failover.groups)]
 
     # ---- workers -------------------------------------------------------------------------------------------------
 

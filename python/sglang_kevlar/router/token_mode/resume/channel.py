@@ -72,6 +72,8 @@ class TokenModeChannels:
     token_sink: Callable[[Channel, str], FastPathWriter | None]
     #: whether to fail a response that would resume only approximately
     exact_only: bool
+    #: returns whether the channel's worker has a copy of an attempt's KV
+    has_kv: Callable[[Channel, str], bool] = lambda channel, wire_rid: False
 
     @cached_property
     def model(self) -> Model:
@@ -216,7 +218,7 @@ class ExternalWorkerChannel(WorkerChannel):
         rid, response = message.rid, WorkerResponse(message, self._shared.model)
         no_replay_reason = approximate = ""
         try:
-            if response.tokens:
+            if response.tokens and not self._shared.has_kv(self, rid):
                 await self.admit_migrated(rid, len(message.input_ids or ()) + len(response.tokens), message.priority)
             for number in range(1, 1_000_000):
                 segment = next_segment(
