@@ -68,6 +68,7 @@ def test_a_pod_without_a_replica_serves_through_its_sibling(pods: list[KevlarPod
     (record,) = borrower.status()["failovers"]
     assert record["borrowed"] == {lender.status()["siblings"]["name"]: 2}
     assert (lender.status()["failovers"], len(lender.status()["groups"])) == ([], 1)
+    assert "Replication to a sibling sends" in borrower.log.read_text()
     assert lender.log.read_text().count("POST /sibling") <= 2, "the link, and the question for its location"
 
 

@@ -36,6 +36,7 @@ from sglang_kevlar.siblings.handshake import Identity
 from sglang_kevlar.siblings.kv_holders import KvHolders
 from sglang_kevlar.siblings.lender import Lender
 from sglang_kevlar.siblings.lent_requests import LentRequests
+from sglang_kevlar.siblings.locations import Location
 from sglang_kevlar.siblings.outputs import BorrowerMessages, LentOutputs
 from sglang_kevlar.siblings.protocol import DiscardKv, KeyKind
 from sglang_kevlar.siblings.route import LendingRoute, Links
@@ -78,6 +79,8 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._dialler = Dialler(names, self._own, server_args.host, server_args.port, has_tls, args.lease)
         self._source = SiblingGroups(args, on_event, self._dialler.dial, BorrowerMessages())
         self._dialler.source = self._source
+        if args.sends_kv_to_siblings and self._plan.stores:
+            self._source.neighbours.location = self._own.location
         return self._source
 
     def attach(self, frontend: Frontend) -> None:
@@ -242,6 +245,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         lent = self._lender.count_requests()
         siblings = {
             "name": self._own.name,
+            **_describe_location(self._own.location),
             "key": self._own.key_kind,
             "listed": len(self._source.neighbours.listed),
             "why_not_borrowing": self._why_not_borrow() or None,
@@ -257,11 +261,16 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         return {
             "name": sibling.name,
             "address": sibling.address,
+            **_describe_location(self._source.neighbours.locations.get(sibling.address, Location())),
             "group": sibling.id,
             "reason": sibling.reason or self._borrower.why_unusable(sibling) or None,
             "requests": groups.router.requests_on(sibling.id),
             "holds_kv": sibling.id in map(groups.shadow_holder, groups.channels),
         }
+
+
+def _describe_location(location: Location) -> dict[str, str | None]:
+    return {"host": location.node or None, "zone": location.zone or None}
 
 
 def _identity(plan: LaunchPlan, server_args: ServerArgs) -> Identity:
@@ -279,7 +288,16 @@ def _identity(plan: LaunchPlan, server_args: ServerArgs) -> Identity:
         """The file may have been renewed, and the server may or may not have read it again."""
         return [*at_start, *_certificate_digests(server_args.ssl_certfile)]
 
-    return Identity(f"{host}:{server_args.port}", plan.launch_id, plan.configuration, kind, key, certificates)
+    location = Location(plan.kevlar.host_label or "", _boot_digest(), plan.kevlar.zone or "")
+    return Identity(f"{host}:{server_args.port}", plan.launch_id, plan.configuration, kind, key, certificates, location)
+
+
+def _boot_digest() -> str:
+    """Empty if the kernel does not say."""
+    try:
+        return hashlib.sha256(Path("/proc/sys/kernel/random/boot_id").read_bytes()).hexdigest()[:16]
+    except OSError:
+        return ""
 
 
 def _certificate_digests(path: str | None) -> list[bytes]:
