@@ -2,7 +2,7 @@
 """Measure what SGLang-Kevlar costs while nothing fails: see README.md beside this file.
 
     python benchmark/frontend_cost.py [--model DIR] [--replicas 1] [--paced PACE] [--variant="--audit-share 0"]
-    python benchmark/frontend_cost.py --stand-ins
+    python benchmark/frontend_cost.py --stand-ins [--records]
 
 Compares our server with unmodified SGLang behind sglang-router, over several starts of each (`overhead`). With
 ``--stand-ins`` nothing computes, and the CPU time for a token is compared, also that of the routers (`token_cost`).
@@ -42,6 +42,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--port", type=int, default=30500, help="the first of the ports; each setup takes 100")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--stand-ins", action="store_true", help="CPU time for a token, before what computes nothing")
+    parser.add_argument("--records", action="store_true", help="with --stand-ins: the cost of a stream's record")
     parser.add_argument("--streams", type=int, nargs="+", default=[1, 32, 200, 1000], help="at once, with --stand-ins")
     parser.add_argument("--rounds", type=int, default=5, help="of each server with --stand-ins")
     parser.add_argument("--frontends", type=int, default=1, help="of each server with --stand-ins")
@@ -68,7 +69,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="kevlar-bench-") as directory:
         if args.stand_ins:
             print(f"{report.describe(report.machine())}\n")
-            token_cost.run(args, Path(directory))
+            (token_cost.run_with_records if args.records else token_cost.run)(args, Path(directory))
         else:
             overhead.run(args, Path(directory))
 

@@ -15,13 +15,17 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
+import httpx
 import numpy as np
 import psutil
 
 import report
 from plain_stand_in import text_of
 from servers import ROOT, Launch, StandIn, cpu_seconds
+from sglang_kevlar.config import keys
+from sglang_kevlar.core.carried_record import OFFER_FIELD
 from sglang_kevlar.verify.launch import START_TIMEOUT
 
 #: tokens of an answer, and of one that costs little more than its request
@@ -83,6 +87,19 @@ class Router(Launch):
 
     def frontends(self) -> list[int]:
         return self.pids_of(self._serving_process)
+
+
+class Pod(StandIn):
+    """Our server with --siblings, of which it is the only one. With a cluster key, its streams carry records."""
+
+    def __init__(self, model: Path, port: int, log: Path, has_key: bool) -> None:
+        self._variables = {"SGLANG_KEVLAR_SIBLINGS": f"127.0.0.1:{port}"}
+        self._variables |= {keys.ENVIRONMENT: keys.generate()} if has_key else {}
+        super().__init__(model, port, log, frontends=1, stock=False)
+
+    def _start(self, command: list[str], **options: Any) -> Any:
+        options["env"] |= self._variables
+        return super()._start(command, **options)
 
 
 async def ask(port: int, tokens: int = SHORT, delay: float = 0.0) -> None:
@@ -153,3 +170,43 @@ def started(args: argparse.Namespace, directory: Path) -> Iterator[dict[str, tup
 def run(args: argparse.Namespace, directory: Path) -> None:
     with started(args, directory) as ways:
         asyncio.run(measure(ways, args))
+
+
+# ---- what a carried record costs
+
+
+async def measure_records(setups: dict[str, tuple[Router, Pod]], args: argparse.Namespace) -> None:
+    for name, (router, _) in setups.items():
+        await wait_for_first_response(name, router.port)
+    rows = []
+    for streams in args.streams:
+        costs: dict[str, dict[str, list[float]]] = {"router": {}, "pod's frontend": {}}
+        for _ in range(args.rounds):
+            for name, (router, pod) in setups.items():
+                pod_pids = pod.frontends()
+                before = sum(map(cpu_seconds, pod_pids))
+                of_router = await burst(router.port, router.frontends, streams, LENGTH)
+                of_pod = 1e6 * (sum(map(cpu_seconds, pod_pids)) - before) / streams
+                for process, cost in zip(costs.values(), (of_router, of_pod), strict=True):
+                    process.setdefault(name, []).append(cost / LENGTH)
+        for process, by_setup in costs.items():
+            baseline, recorded = by_setup.values()
+            medians = (f"{np.median(each):.1f}" for each in (baseline, recorded))
+            rows.append([streams, process, *medians, report.ratio_over_starts(recorded, baseline)])
+            print(rows[-1], file=sys.stderr, flush=True)
+    print(report.markdown(["streams", "CPU time for a token, us", *setups, "ratio"], rows))
+
+
+def run_with_records(args: argparse.Namespace, directory: Path) -> None:
+    """Two pods, each behind its own router in relay mode."""
+    with contextlib.ExitStack() as stack:
+        setups = {}
+        for place, (name, has_key) in enumerate({"without a record": False, "with a record": True}.items()):
+            port = args.port + 2 * place
+            pod = stack.enter_context(Pod(args.model, port, directory / f"pod{place}", has_key))
+            pod.wait_ready()
+            if (OFFER_FIELD in httpx.get(f"{pod.url}/server_info", timeout=START_TIMEOUT).json()) != has_key:
+                raise RuntimeError(f"the pod {name} is not what its name says")
+            router = stack.enter_context(Router(port + 1, port, directory / f"router{place}", "relay", ""))
+            setups[name] = router, pod
+        asyncio.run(measure_records(setups, args))
