@@ -222,8 +222,11 @@ async def test_a_client_can_neither_ask_for_a_record_nor_supply_one():
     assert [asked.headers.keys() & headers for asked in pod.asked] == [{RECORD}, set(), set()]
 
 
-async def test_a_mixed_fleet_does_not_count_a_record_as_protection():
-    async with fleet(Pod(EVENTS[CHAT]), counting()) as (ours, _):
+@pytest.mark.parametrize(
+    "pods", [[Pod(EVENTS[CHAT]), counting()], [Pod(EVENTS[CHAT], voids_at=0)]], ids=["mixed fleet", "void record"]
+)
+async def test_a_record_that_some_worker_cannot_use_is_no_protection(pods):
+    async with fleet(*pods) as (ours, _):
         assert (await ours.ask(CHAT, GRAMMAR)).headers[UNPROTECTED] == "replay"
 
 
@@ -257,7 +260,7 @@ async def test_a_drain_moves_a_stream_with_its_record_or_leaves_it_exact(refusal
     assert (resumes(first), resumes(second)) == (1 if refusal else 0, 1)
 
 
-async def test_records_count_against_the_memory_limit_and_leave_half_of_it_to_transcripts():
+async def test_records_count_against_the_memory_limit_and_leave_half_of_it_to_transcripts(caplog):
     budget = TranscriptBudget(1000)
     first, second = CarriedRecord(budget), CarriedRecord(budget)
     line = b"k:%b\n" % (b"x" * 297)
@@ -265,3 +268,4 @@ async def test_records_count_against_the_memory_limit_and_leave_half_of_it_to_tr
     assert (first.is_usable, budget.used_bytes) == (True, 300)
     assert second.strip(line + sse.DONE) == second.strip(b"k:1\n" + sse.DONE) == sse.DONE
     assert (second.is_usable, budget.used_bytes) == (False, 300)
+    assert "--relay-memory" in caplog.text

@@ -370,7 +370,9 @@ class RelayAttempt(ChannelTask):
             return "route"
         stream, facts = self._request.stream, self._channel.server
         why = None if stream is None or self._is_refusal else stream.why_unprotected(facts)
-        if why is not None and _has_record(connection) and self._context.settings.all_write_records():
+        record = self._request.record
+        will_have_record = record is not None and not record.is_dropped and _has_record(connection)
+        if why is not None and will_have_record and self._context.settings.all_write_records():
             return None
         return None if why == "replay" and facts.info.get("enable_deterministic_inference") else why
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import zlib
 from collections.abc import Callable
@@ -9,7 +10,6 @@ from collections.abc import Callable
 from sglang_kevlar.core.carried_record import (
     COUNTS_LINE_START,
     LINE_START,
-    MAX_RECORD_BYTES,
     RECORD_HEADER,
     RESUME_HEADER,
     VERSION,
@@ -18,12 +18,18 @@ from sglang_kevlar.core.carried_record import (
 )
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 
+logger = logging.getLogger(__name__)
+
 #: the header line that asks a worker for a record
 ASK_HEADER = b"%b: %b\r\n" % (RECORD_HEADER, VERSION.encode())
 #: Records grow only while less than this share of ``--relay-memory`` is used. Transcripts are smaller, and serve with
 #: any worker, so the rest is theirs.
 BUDGET_SHARE = 0.5
 
+_DROPPED = (
+    "%d streams have lost their records, and may not resume exactly: a record may take %d MiB, and all of them half of "
+    "--relay-memory (%d MiB). Raise that flag if the router has many long streams."
+)
 #: a line of the record, or a comment of a proxy, which the worker does not count as an event
 _NO_EVENT = re.compile(rb"(?m)^(?:(%b.*\n)|:.*\n\n?)" % LINE_START)
 _COUNTS = re.compile(rb"%b(\d{1,10}) (\d{1,10})\n" % re.escape(COUNTS_LINE_START))
@@ -33,13 +39,13 @@ _LATER_LINE = re.compile(rb"\n[%b:]" % LINE_START[:1])
 class CarriedRecord:
     """The lines of one response, over all its attempts. Beyond a bound the stream continues without a record."""
 
-    __slots__ = ("_budget", "_event_bytes", "_event_crc", "_is_dropped", "_lines", "on_counts")
+    __slots__ = ("_budget", "_event_bytes", "_event_crc", "_lines", "is_dropped", "on_counts")
 
     def __init__(self, budget: TranscriptBudget) -> None:
         self._budget = budget
         #: counted in the budget
         self._lines = bytearray()
-        self._is_dropped = False
+        self.is_dropped = False
         #: see `ResumePoint`
         self._event_bytes = self._event_crc = 0
         #: gets the tokens that a worker has recomputed and restored to resume from this record
@@ -70,13 +76,16 @@ class CarriedRecord:
 
     def keep(self, lines: bytes) -> None:
         """``lines``: none of them has a meaning for the router."""
-        if self._is_dropped:
+        if self.is_dropped:
             return
         budget = self._budget
         self._lines += lines
         budget.used_bytes += len(lines)
-        if len(self._lines) > MAX_RECORD_BYTES or budget.used_bytes > BUDGET_SHARE * budget.total_bytes:
+        if len(self._lines) > budget.stream_bytes or budget.used_bytes > BUDGET_SHARE * budget.total_bytes:
             self.drop()
+            budget.dropped_records += 1
+            if budget.dropped_records.bit_count() == 1:  # ever more rarely
+                logger.warning(_DROPPED, budget.dropped_records, budget.stream_bytes >> 20, budget.total_bytes >> 20)
 
     def count(self, events: bytes) -> None:
         """These events, as the worker wrote them, need not be sent again."""
@@ -92,5 +101,5 @@ class CarriedRecord:
         """Free the lines, and keep no later ones."""
         self._budget.used_bytes -= len(self._lines)
         self._lines.clear()
-        self._is_dropped = True
+        self.is_dropped = True
         self.on_counts = None

@@ -22,6 +22,8 @@ class TranscriptBudget:
         self.total_bytes = total_bytes
         self.stream_bytes = min(stream_bytes, total_bytes)
         self.used_bytes = 0
+        #: how many carried records have exceeded a bound (`relay.record`)
+        self.dropped_records = 0
 
 
 class Transcript:
