@@ -21,6 +21,7 @@ import msgspec
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.recovery import Recovery
+from sglang_kevlar.core.traced_rids import as_client_knows_it
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stalls import Stall
 
@@ -163,6 +164,8 @@ class FailoverEvents:
         self._sent_to: dict[str, tuple[int, int]] = {}
         #: for each pending request that was sent to a sibling, the sibling's name
         self._sibling_of: dict[str, str] = {}
+        #: for each pending request, the tokens that its current attempt has recomputed so far
+        self._recomputed: dict[str, int] = {}
         self._held_since: dict[str, float] = {}
         #: by `WaitReason`: how many requests wait, and when that is logged next
         self._waiting: Mapping[str, int] = {}
@@ -189,6 +192,7 @@ class FailoverEvents:
             for rid in oldest.pending:
                 del self._failover_of[rid]
                 self._sent_to.pop(rid, None)
+                self._recomputed.pop(rid, None)
             if oldest.pending:
                 self._write(oldest)
 
@@ -212,6 +216,7 @@ class FailoverEvents:
         record = self._record(rid)
         if record is None:
             return
+        self._count_abandoned(rid)
         if rid not in self._sent_to:  # a request that is refused or withdrawn is sent again
             record.redirected += 1
             self._metrics.redirect(record.group)
@@ -236,6 +241,7 @@ class FailoverEvents:
 
     def moved(self, rid: str, *, from_group: int, group: int, epoch: int) -> None:
         """A request that was queued on ``from_group`` was sent to a group with capacity."""
+        self._count_abandoned(rid)
         if rid in self._sent_to:
             self._sent_to[rid] = (group, epoch)
         self._metrics.queue_move(from_group)
@@ -257,6 +263,11 @@ class FailoverEvents:
             self._metrics.approximate()
         log_event(logging.WARNING, event="approximate", rid=rid, why=why)
 
+    def recomputed(self, rid: str, tokens: int) -> None:
+        """An attempt has recomputed so many tokens by now. They count even if it ends before `resumed`."""
+        if rid in self._failover_of:
+            self._recomputed[rid] = tokens
+
     def resumed(
         self,
         rid: str,
@@ -275,6 +286,7 @@ class FailoverEvents:
         record = self._record(rid)
         if record is None:
             return None
+        self._recomputed.pop(rid, None)
         record.recomputed_tokens += recomputed_tokens
         record.restored_tokens += restored_tokens
         stalled_at = record.lost_at if last_output_at is None else last_output_at
@@ -349,7 +361,14 @@ class FailoverEvents:
         number = self._failover_of.get(rid)
         return None if number is None else self._history[number]
 
+    def _count_abandoned(self, rid: str) -> None:
+        """The request's attempt has ended without `resumed`."""
+        if (tokens := self._recomputed.pop(rid, 0)) and (record := self._record(rid)) is not None:
+            record.recomputed_tokens += tokens
+            self._metrics.recomputed(tokens)
+
     def _settle(self, rid: str) -> None:
+        self._count_abandoned(rid)
         self._sibling_of.pop(rid, None)
         number = self._failover_of.pop(rid, None)
         if number is None:
@@ -372,7 +391,7 @@ class FailoverEvents:
             logging.WARNING,
             event="failover",
             **record.counts(),
-            refused=[rid[:RID_CHARS] for rid in record.refused[:REFUSED_LISTED]],
+            refused=[_logged(rid) for rid in record.refused[:REFUSED_LISTED]],
             refused_count=len(record.refused),
             unsettled=len(record.pending),
         )
@@ -381,8 +400,14 @@ class FailoverEvents:
 def log_event(level: int, **values: Any) -> None:
     if logger.isEnabledFor(level):
         if "rid" in values:
-            values["rid"] = values["rid"][:RID_CHARS]
+            values["rid"] = _logged(values["rid"])
+        if "rids" in values:
+            values["rids"] = [*map(_logged, values["rids"])]
         logger.log(level, "%s", json.dumps(values, separators=(",", ":")))
+
+
+def _logged(rid: str) -> str:
+    return as_client_knows_it(rid)[:RID_CHARS]
 
 
 #: The pauses of this many handoffs are kept, for the median.
@@ -437,9 +462,7 @@ class StallRecord:
             "meanwhile": one.meanwhile(requests),
         }
         self._last.append(told)
-        log_event(
-            logging.WARNING, event="standstill", **told, rids=[rid[:RID_CHARS] for rid in one.rids[:REFUSED_LISTED]]
-        )
+        log_event(logging.WARNING, event="standstill", **told, rids=one.rids[:REFUSED_LISTED])
 
     def status(self) -> list[dict[str, Any]]:
         """``standstills`` of /kevlar/status, the oldest first."""

@@ -114,6 +114,9 @@ class NoMetrics:
     def resumed(self, stall_s: float, recomputed_tokens: int, restored_tokens: int) -> None:
         """A migrated request has its next token, after a stall of ``stall_s`` seconds."""
 
+    def recomputed(self, tokens: int) -> None:
+        """A migrated request has recomputed tokens in an attempt that gave it no token."""
+
     def approximate(self) -> None:
         """A request has resumed, but its response may differ from a failure-free one."""
 
@@ -370,6 +373,9 @@ class PrometheusMetrics(NoMetrics):
         self._stall.observe(stall_s)
         self._recomputed.inc(recomputed_tokens)
         self._restored.inc(restored_tokens)
+
+    def recomputed(self, tokens: int) -> None:
+        self._recomputed.inc(tokens)
 
     def approximate(self) -> None:
         self._approximate.inc()

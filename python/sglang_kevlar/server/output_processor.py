@@ -91,6 +91,7 @@ class OutputProcessor:
             request.begun_at = clock.monotonic()
             is_handed_off = request.cause is Cause.HANDOFF
             self._journal.mark_started(request.entry, 0 if is_handed_off else report.recomputed_tokens)
+            self._events.recomputed(request.entry.rid, report.recomputed_tokens)
         if request.is_lent:
             self._on_lent(report, {0: request})
 

@@ -108,6 +108,23 @@ def test_requests_of_a_lost_group_resume_after_their_last_token():
     play(script)
 
 
+def test_tokens_count_as_recomputed_if_their_group_is_lost_before_the_next_token():
+    async def script(w: World) -> None:
+        await w.ready(0, 1)
+        w.submit("a")
+        group = w.attempt().group
+        await w.output(group, (w.wire(), [5, 6], "xy", None))
+        w.lose(group)
+        await asyncio.sleep(0.01)
+        w.actor.groups.channels[1 - group].put(StartedReqOutput(rid=w.wire(), recomputed_tokens=5))
+        await asyncio.sleep(0.01)
+        w.lose(1 - group)
+        await asyncio.sleep(0.01)
+        assert [record["recomputed_tokens"] for record in w.actor.events.history()] == [5, 0]
+
+    play(script)
+
+
 def test_the_channel_of_a_lost_group_is_freed_without_the_garbage_collector():
     async def script(w: World) -> None:
         await w.ready(0, 1)

@@ -105,7 +105,7 @@ async def test_counts_at_the_end_of_a_stream_reach_log_and_metrics_without_addin
 @pytest.mark.parametrize(
     ("path", "ever_started", "responses", "expected"),
     [
-        pytest.param(CHAT, True, [usage(100, 0), generated(100, 99)], (0, 100), id="retry finds recomputed KV"),
+        pytest.param(CHAT, True, [usage(100, 0), generated(100, 99)], (0, 101), id="retry finds recomputed KV"),
         pytest.param(CHAT, True, [DELTA, generated(100, 99)], (0, 0), id="first request reports nothing"),
         pytest.param(RESPONSES, True, [{"response": BODIES[RESPONSES]}, usage(108, 100)], (64, 44), id="prompt first"),
         pytest.param("/api/chat", True, [generated(100, 99)], (0, 0), id="Ollama has prefilled before"),
@@ -127,6 +127,17 @@ async def test_report_of_a_lost_attempt_does_not_end_the_next_failover():
     migration.lose_worker()
     migration.report.close()
     assert migration.events.history()[-1]["pending"] == 1
+
+
+async def test_an_attempt_that_ends_before_its_first_token_counts_too():
+    migration = Migration(CHAT)
+    migration.report.reader(CHAT, {})(sse.encode(usage(100, 0)))
+    migration.events.moved("r", from_group=1, group=2, epoch=1)
+    last = MigrationReport(migration.events, migration.entry, CHAT, REPORTING)
+    last.reader(CHAT, {})(sse.encode(usage(100, 96)))
+    last.on_resumed()
+    assert counts(migration.events.history()[0]) == (96, 104)
+    migration.metrics.recomputed.assert_called_once_with(100)
 
 
 # ---- through the router
@@ -175,6 +186,16 @@ async def test_request_that_is_not_streamed_reports_counts(path):
         else:
             assert response.body == body
         assert (await ours.ask(path, request)).body == body, "a request that has not migrated is unchanged"
+
+
+@pytest.mark.io
+@pytest.mark.parametrize("headers", [{}, {"x-request-id": "mine.1"}])
+async def test_log_events_name_a_request_by_the_id_that_its_client_got(headers, caplog):
+    async with worker(counting(3)) as a, worker(counting()) as b, router(a, b, policy="round_robin") as ours:
+        with caplog.at_level(logging.INFO, "sglang_kevlar.events"):
+            response = await ours.ask("/generate", count_to(4), **headers)
+    events = [json.loads(each.message) for each in caplog.records if each.name == "sglang_kevlar.events"]
+    assert {event["rid"] for event in events if "rid" in event} == {response.headers["x-request-id"]}
 
 
 def completed(token: int, **fields: Any) -> dict[str, Any]:

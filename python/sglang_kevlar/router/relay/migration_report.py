@@ -30,8 +30,8 @@ _EVENT_DATA = re.compile(rb"(?m)(?<=^data: )\{.*")
 class MigrationReport:
     """Belongs to one attempt of a request that has migrated, and calls `FailoverEvents.resumed` at most once.
 
-    A resume may take several requests. Only the first to respond shows what was reused: the later ones also find the KV
-    that the first has recomputed.
+    A resume may take several requests, and each may recompute tokens. Only the first to respond shows what was reused:
+    the later ones also find the KV that the first has recomputed.
     """
 
     def __init__(self, events: FailoverEvents, entry: Entry, path: str, facts: ServerFacts) -> None:
@@ -43,6 +43,8 @@ class MigrationReport:
         #: identifies the first request that has responded
         self._first: object | None = None
         self._usage = PromptUsage(0, None)
+        #: the recomputed tokens of each later request
+        self._later: dict[object, int] = {}
         #: whether that request reports its cached tokens by its end, at the latest
         self._will_report = False
         #: whether the stream resumes from its record, so that its events have the usage of the first worker
@@ -67,8 +69,8 @@ class MigrationReport:
                     continue
                 if self._first is request and self._usage.cached is None:
                     self._usage = usage
-                elif self._path == "/v1/responses":  # its first request has the prompt without the delivered tokens
-                    self._usage = self._usage._replace(tokens=max(usage.tokens, self._usage.tokens))
+                elif self._first is not request and usage.recomputed is not None:
+                    self._later[request] = usage.recomputed
             self._close_if_complete()
 
         return read
@@ -78,7 +80,8 @@ class MigrationReport:
         self._will_report = self._is_from_record = True
 
         def read(recomputed: int, restored: int) -> None:
-            self._usage = PromptUsage(recomputed + restored, restored)
+            tokens, cached = self._usage  # each choice reports its own
+            self._usage = PromptUsage(tokens + recomputed + restored, (cached or 0) + restored)
             self._entry.recomputed_tokens += recomputed
             self._close_if_complete()
 
@@ -114,14 +117,26 @@ class MigrationReport:
             self._resumed_at, self._last_output_at = clock.monotonic(), last_output_at
         self._close_if_complete()
 
+    @property
+    def _recomputed(self) -> int:
+        """0 unless the first request has reported, since the others may have found its KV."""
+        first = self._usage.recomputed
+        return 0 if first is None else first + sum(self._later.values())
+
     def _close_if_complete(self) -> None:
+        if self._is_open:
+            self._events.recomputed(self._entry.rid, self._recomputed)
         if self._resumed_at is not None and (self._usage.cached is not None or not self._will_report):
             self.close()
 
     def close(self) -> None:
-        """Report what is known by now, unless the request has migrated again and so belongs to a later failover."""
-        if not self._is_closed and self._resumed_at is not None and self._entry.redirects == self._redirects:
-            usage, late_s = self._usage, clock.monotonic() - self._resumed_at
-            recomputed, reused = usage.recomputed or 0, usage.cached or 0
-            self._events.resumed(self._entry.rid, recomputed, reused, late_s, self._last_output_at)
+        """Report what is known by now."""
+        if self._is_open and self._resumed_at is not None:
+            reused, late_s = self._usage.cached or 0, clock.monotonic() - self._resumed_at
+            self._events.resumed(self._entry.rid, self._recomputed, reused, late_s, self._last_output_at)
         self._is_closed = True
+
+    @property
+    def _is_open(self) -> bool:
+        """A request that has migrated again belongs to a later failover."""
+        return not self._is_closed and self._entry.redirects == self._redirects

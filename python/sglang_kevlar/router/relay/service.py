@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
@@ -11,6 +10,7 @@ from typing import Any
 from starlette.types import Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core import traced_rids
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.group_source import Channel
@@ -43,8 +43,6 @@ from sglang_kevlar.server.routing_hints import routing_key
 
 #: each worker's timeout for a request that is broadcast to all
 BROADCAST_TIMEOUT_S = 30.0
-#: how much of a client's ``x-request-id`` goes into the id under which the log names the request
-MAX_REQUEST_ID_BYTES = 64
 
 
 class _ResumeProbe(ChannelTask):
@@ -168,7 +166,7 @@ class Relay(RequestHooks):
     def _submit(self, job: RelayJob, response: ClientResponse, bound_to: int | None) -> RelayedRequest:
         dispatcher, prompt = self._failover.dispatcher, prompt_estimate.estimate(job.http.fields)
         entry = dispatcher.open_entry(
-            _new_rid(job.http),
+            traced_rids.new_rid(dict(job.http.headers).get(request_ids.HEADER, b"relayed")),
             prompt_tokens=prompt.tokens,
             max_new_tokens=prompt.max_new_tokens,
             non_resumable_reason=None,
@@ -204,12 +202,6 @@ class Relay(RequestHooks):
         workers = [*self.workers.values()]
         problems = await asyncio.gather(*(_problem_at(worker, request, self._args) for worker in workers))
         return {worker.url: problem for worker, problem in zip(workers, problems, strict=True) if problem}
-
-
-def _new_rid(request: HttpRequest) -> str:
-    """Unique, and searchable by the request's ``x-request-id``."""
-    given = next((value for name, value in request.headers if name == request_ids.HEADER), b"relayed")
-    return f"{given[:MAX_REQUEST_ID_BYTES].decode('latin-1')}.{os.urandom(6).hex()}"
 
 
 async def _problem_at(worker: ExternalWorker, request: HttpRequest, args: KevlarArgs) -> str:
