@@ -37,3 +37,4 @@ def test_each_copy_goes_to_another_node_of_its_zone(models: Path, tmp_path: Path
         alone = pods[3].server
         assert holders_in(alone.status()) == [] and alone.group(0)["host"] == "three"
         assert "It stays in zone west" in alone.log.read_text()
+        alone.wait(lambda _: "No sibling is in zone west" in alone.log.read_text(), "the warning", 60)

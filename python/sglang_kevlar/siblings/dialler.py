@@ -68,6 +68,7 @@ class Dialler:
         self._unlinked_since: float | None = None
         #: the addresses that are being asked for their location, or wait for their turn
         self._surveyed: set[str] = set()
+        self._is_alone_in_zone = False
         self._survey_slots = asyncio.Semaphore(MAX_SURVEYS)
 
     def start(self) -> None:
@@ -98,6 +99,7 @@ class Dialler:
                 self._spawn(asyncio.create_task(self._survey(address)))
             self._warn_of_unresolved()
             self._warn_of_unlinked()
+            self._note_zone()
             await asyncio.sleep(LOOKUP_INTERVAL_S)
 
     def _warn_of_unresolved(self) -> None:
@@ -129,6 +131,15 @@ class Dialler:
                 address,
                 rejections[address].reason,
             )
+
+    def _note_zone(self) -> None:
+        if self._surveyed:  # the next answer may change it
+            return
+        is_alone = self.source.neighbours.is_alone_in_zone()
+        if is_alone and not self._is_alone_in_zone:
+            said = "No sibling is in zone %s, so none gets this server's KV. Without --zone, one in another zone would."
+            logger.warning(said, self._own.location.zone)
+        self._is_alone_in_zone = is_alone
 
     async def _survey(self, address: str) -> None:
         """Learn a server's location from a handshake, and hang up."""

@@ -107,6 +107,9 @@ class Neighbours:
             return True
         return address in self.locations and self.location.may_send_kv_to(self.locations[address])
 
+    def is_alone_in_zone(self) -> bool:
+        return bool(self.locations) and not any(map(self.may_send_kv_to, self.locations))
+
     def wanted(self, connected: Collection[str], idle: Collection[str], now: float) -> list[str]:
         """The addresses to be connected to, the best holder of KV first.
 

@@ -65,7 +65,9 @@ def test_a_single_pod_on_a_second_node_is_not_given_the_kv_of_eight() -> None:
 
 
 def test_a_zone_of_one_node_keeps_its_copies_and_a_pod_alone_in_its_zone_sends_none() -> None:
-    holders = holders_in(fleet_of([2], [1]))
+    fleet = fleet_of([2], [1])
+    assert [neighbours_of(own, fleet).is_alone_in_zone() for own in fleet] == [False, False, True]
+    holders = holders_in(fleet)
     assert holders == {"10.0.0.0:30000": "10.0.0.1:30000", "10.0.0.1:30000": "10.0.0.0:30000", "10.1.0.0:30000": None}
 
 
