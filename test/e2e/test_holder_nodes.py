@@ -28,7 +28,7 @@ def test_each_copy_goes_to_another_node_of_its_zone(models: Path, tmp_path: Path
         pods = []
         for port, (node, zone) in zip(ports, NODES_AND_ZONES, strict=True):
             env = {**common, "SGLANG_KEVLAR_HOST_LABEL": node, "SGLANG_KEVLAR_ZONE": zone}
-            pods.append(KevlarPod(models / "llama-f32", tmp_path / str(port), env=env, port=port))
+            pods.append(KevlarPod(models / "llama-f32", tmp_path / str(port), "--enable-metrics", env=env, port=port))
             stack.callback(pods[-1].stop)
         wait_for_siblings(pods)
         for pod, node in zip(pods, ("two", "two", "one"), strict=False):
@@ -38,3 +38,7 @@ def test_each_copy_goes_to_another_node_of_its_zone(models: Path, tmp_path: Path
         assert holders_in(alone.status()) == [] and alone.group(0)["host"] == "three"
         assert "It stays in zone west" in alone.log.read_text()
         alone.wait(lambda _: "No sibling is in zone west" in alone.log.read_text(), "the warning", 60)
+
+        assert 'sglang_kevlar_group_host{group="0",host="three"} 1.0' in alone.get("/metrics").text
+        pods[3].kill_rank()
+        assert alone.wait(lambda status: status["failovers"], "a failover", 60)["failovers"][0]["host"] == "three"

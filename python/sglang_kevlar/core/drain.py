@@ -197,7 +197,15 @@ class Drainer:
                 channel.group, channel.epoch, leavers, self._relief_of(channel).stall.certain_since
             )
         rids = [request.entry.rid for request in leavers]
-        events.failover(group=channel.group, epoch=channel.epoch, cause=cause, kind=kind, detect_ms=0.0, rids=rids)
+        events.failover(
+            group=channel.group,
+            epoch=channel.epoch,
+            cause=cause,
+            kind=kind,
+            detect_ms=0.0,
+            rids=rids,
+            host=channel.place.host,
+        )
         for request in leavers:
             dispatcher.relocate(request, Cause.FAILOVER, targets[request])
         dispatcher.pump()

@@ -280,7 +280,7 @@ class Failover(ABC, Generic[RequestT]):
             hook.on_group_lost(event.group, event.epoch)
         entries = self.journal.fence(event.group, event.epoch, counted=not event.is_on_purpose)
         if entries or (lifecycle.has_joined and not removed):
-            self._migrate(entries, event, lifecycle.shadow_holder)
+            self._migrate(entries, event, channel.place.host, lifecycle.shadow_holder)
         elif not removed:  # the group never served, so this is no failover
             logger.error("%s was lost before it served: %s", lifecycle, event.cause)
         self.dispatcher.follow_verdicts()
@@ -296,13 +296,21 @@ class Failover(ABC, Generic[RequestT]):
             self.groups.borrowing.on_lender_lost(channel.lifecycle, requests)
             # Without the loan the request would have kept this failover. `Borrowing` bounds such losses.
             entries = self.journal.fence(event.group, event.epoch, counted=False)
-            self._migrate(entries, event, kv_holder=None)
+            self._migrate(entries, event, channel.place.host, kv_holder=None)
             self.dispatcher.waiting.requeue([held.rid for held in self.dispatcher.waiting])
         self.route()
 
-    def _migrate(self, entries: list[Entry], event: GroupLost, kv_holder: int | None) -> None:
-        rids, member = [entry.rid for entry in entries], {"group": event.group, "epoch": event.epoch}
-        self._events.failover(**member, cause=event.cause, kind=event.kind, detect_ms=event.detect_s * 1e3, rids=rids)
+    def _migrate(self, entries: list[Entry], event: GroupLost, host: str, kv_holder: int | None) -> None:
+        rids = [entry.rid for entry in entries]
+        self._events.failover(
+            group=event.group,
+            epoch=event.epoch,
+            cause=event.cause,
+            kind=event.kind,
+            detect_ms=event.detect_s * 1e3,
+            rids=rids,
+            host=host,
+        )
         for request in filter(None, map(self.dispatcher.in_flight.get, rids)):
             request.kv_holder = kv_holder
             self.dispatcher.relocate(request, Cause.FAILOVER)

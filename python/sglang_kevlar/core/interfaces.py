@@ -119,7 +119,7 @@ class RequestEvents(Protocol):
     """Records failovers for the log, the status and the metrics (`observability.events.FailoverEvents`)."""
 
     def failover(
-        self, *, group: int, epoch: int, cause: str, kind: str, detect_ms: float, rids: Iterable[str]
+        self, *, group: int, epoch: int, cause: str, kind: str, detect_ms: float, rids: Iterable[str], host: str = ""
     ) -> None: ...
 
     def recovered(self, group: int, epoch: int, recovery: Recovery) -> None: ...

@@ -64,6 +64,8 @@ class _Failover:
     kind: str
     detect_ms: float
     pending: set[str]
+    #: `Place.host` of the group
+    host: str
     redirected: int = 0
     recomputed_tokens: int = 0
     restored_tokens: int = 0
@@ -117,6 +119,7 @@ class _Failover:
             "stall_ms": self.stall(),
             "held": self.held,
             "aborted": self.aborted,
+            **({"host": self.host} if self.host else {}),
             **({"borrowed": dict(self.borrowed)} if self.borrowed else {}),
         }
 
@@ -173,10 +176,12 @@ class FailoverEvents:
         #: the latest ones, for streams that leave a stalled group only after its report has come
         self._hangs: deque[_ReportedHang] = deque(maxlen=HANG_TEXTS_SHOWN)
 
-    def failover(self, *, group: int, epoch: int, cause: str, kind: str, detect_ms: float, rids: Iterable[str]) -> None:
+    def failover(
+        self, *, group: int, epoch: int, cause: str, kind: str, detect_ms: float, rids: Iterable[str], host: str = ""
+    ) -> None:
         """A group was lost with the requests ``rids``. ``kind`` is one of a few words, and a label in the metrics."""
         lost_at = clock.monotonic() - detect_ms / 1000
-        record = _Failover(self._wall_clock(), lost_at, group, epoch, cause, kind, detect_ms, set(rids))
+        record = _Failover(self._wall_clock(), lost_at, group, epoch, cause, kind, detect_ms, set(rids), host)
         for rid in record.pending:
             self._settle(rid)
         for reported in self._hangs:

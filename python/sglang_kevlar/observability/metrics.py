@@ -28,6 +28,7 @@ from sglang_kevlar.core.waiting import WaitReason
 
 #: Gauges that are 1 for each set of labels to which a condition applies: their help text and their labels.
 CONDITIONS = {
+    "group_host": ("The node on which a worker group runs, by its --host-label.", ("group", "host")),
     "feature_off": ("An optional feature is off in a worker group.", ("group", "feature", "cause")),
     "batch_limit": ("A worker group runs smaller batches after crashes, as with these flags.", ("group", "flags")),
     "group_weights_differ": ("A restart has left an external worker with other weights than the rest.", ("group",)),

@@ -256,7 +256,11 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
     async def _update_metrics(self) -> None:
         while True:
             self.metrics.keep(self.groups.ids())
-            for group in self.groups.snapshot():
+            groups = self.groups.snapshot()
+            # An external worker has only an address, and each new pod would leave a series behind.
+            labelled = [group for group in groups if group["host"] and group["link"] != "http"]
+            self.metrics.conditions("group_host", {(str(group["id"]), group["host"]) for group in labelled})
+            for group in groups:
                 if group["shadow"] is not None:
                     self.metrics.kv(group["id"], shadow_gauges(group["shadow"]))
                 if group["kv"] is not None:

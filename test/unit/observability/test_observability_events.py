@@ -68,6 +68,11 @@ def lines(caplog: pytest.LogCaptureFixture) -> Any:
     ]
 
 
+def test_a_failover_names_the_node_in_its_line(world: World, lines: Any) -> None:
+    world.events.failover(group=0, epoch=1, cause="killed", kind="exit", detect_ms=0.0, rids=[], host="node-7")
+    assert [line["host"] for line in lines("failover")] == ["node-7"]
+
+
 def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -> None:
     world.lose("a", "b", "c", "d", "left")
     world.events.gone("left", is_aborted=True)
