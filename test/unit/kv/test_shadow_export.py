@@ -510,3 +510,32 @@ def test_the_counters_show_a_backlog_until_a_finished_request_is_copied(world: W
     world.sender.blocks = 100
     world.exporter.idle()
     assert not (world.counters.has_backlog or world.exporter.is_catching_up)
+
+
+def test_the_work_for_a_next_turn_hardly_grows_with_its_cached_tokens() -> None:
+    def lines_run(cached_blocks: int) -> int:
+        world, context = World(), list(range(cached_blocks * BLOCK))
+        world.table = torch.arange(len(context) + 4 * BLOCK).view(1, -1)
+        world.exporter = Exporter(Rows(), BLOCK, world.table, world.tree, world.sender, 32, world.counters)
+        world.exporter.set_content(CONTENT)
+        world.exporter._finished_limit = world.sender.blocks = 10**6
+        first = world.request("first", context, row=0)
+        world.prefill(first)
+        world.decode(1, first, last=True)
+        turn, events = world.request("next", context + [7] * 2 * BLOCK, row=0), []
+
+        def trace(frame: Any, event: str, _: Any) -> Any:
+            events.append(event)
+            return trace if "sglang_kevlar" in frame.f_code.co_filename else None
+
+        before = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            world.prefill(turn)
+            world.decode(1, turn, last=True)
+        finally:
+            sys.settrace(before)
+        assert len(world.sender.sent) == cached_blocks + 2
+        return events.count("line")
+
+    assert lines_run(4096 + 128) - lines_run(128) < 4096 // 8

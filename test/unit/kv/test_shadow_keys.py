@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from sglang_kevlar.kv.common import keys as keys_module
 from sglang_kevlar.kv.common.keys import KEY_BYTES, MIN_BLOCK_TOKENS, KeyChain, belong, block_tokens, root_key
 
 BLOCK = 4
@@ -103,3 +104,18 @@ def test_keys_match_only_their_own_tokens(sequence: array[int], data: st.DataObj
     changed = keys[:]
     changed[0] = b"x"
     assert belong(changed, [None, *changed[:-1]], sequence.tobytes()) == (len(keys) == 1)
+
+
+@pytest.mark.parametrize("block", [16, 48, 2048])
+@pytest.mark.parametrize("do_hashes_collide", [False, True])
+def test_cached_keys_depend_on_the_root_and_on_every_earlier_token(monkeypatch, block: int, do_hashes_collide: bool):
+    if do_hashes_collide:
+        monkeypatch.setattr(keys_module, "xxh3_64_intdigest", lambda _: 0)
+    for root, changed, split in itertools.product((b"r", b"s"), (None, 0, 1023, 1024, 3000), (0, 1, 2)):
+        sequence = array("q", range(3 * 2048))
+        if changed is not None:
+            sequence[changed] = -5
+        chain = KeyChain(root, block)
+        chain.grow(sequence[: split * block])
+        chain.grow_to(sequence)
+        assert chain.keys == keys_module.keys_behind(root, sequence.tobytes(), block * sequence.itemsize)

@@ -12,13 +12,18 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Sequence
+from functools import lru_cache
 from hashlib import blake2b
+
+from xxhash import xxh3_64_intdigest
 
 KEY_BYTES = 16
 #: the beginning that the key of a block has in common with the first keys of the checkpoints within that block
 STEM_BYTES = 14
 #: minimum tokens per block; larger pages make larger blocks
 MIN_BLOCK_TOKENS = 16
+#: The keys of so many bytes of tokens are cached together, for so many such segments: two million tokens in 25 MiB.
+SEGMENT_BYTES, CACHED_SEGMENTS = 8192, 2048
 CHECKPOINT_SUFFIX = b"\0checkpoint"
 #: the name of the weights during a self-check; no frontend uses it
 CHECK_CONTENT = "self-check"
@@ -60,6 +65,37 @@ def keys_behind(key: bytes, tokens: bytes, width: int) -> list[bytes]:
         key = key_of(key + tokens[start : start + width])
         keys.append(key)
     return keys
+
+
+def keys_from(key: bytes, first: int, tokens: bytes, width: int) -> list[bytes]:
+    """Like `keys_behind`, for the blocks of a sequence from number ``first`` on. Whole segments are hashed only once.
+
+    A next turn repeats its conversation, whose keys the scheduler's thread needs for the lookup and for the export.
+    """
+    segment_bytes = max(1, SEGMENT_BYTES // width) * width
+    if len(tokens) < segment_bytes:
+        return keys_behind(key, tokens, width)
+    start = -first * width % segment_bytes
+    keys = keys_behind(key, tokens[:start], width)
+    while start + segment_bytes <= len(tokens):
+        keys += _keys_of_segment(keys[-1] if keys else key, _Segment(tokens[start : start + segment_bytes]), width)
+        start += segment_bytes
+    return keys + keys_behind(keys[-1] if keys else key, tokens[start:], width)
+
+
+class _Segment(bytes):
+    """Equal only if all bytes are. Python's own hash of them would take most of the time of a cache lookup."""
+
+    __slots__ = ()
+
+    def __hash__(self) -> int:
+        return xxh3_64_intdigest(self)
+
+
+@lru_cache(CACHED_SEGMENTS)
+def _keys_of_segment(key: bytes, tokens: _Segment, width: int) -> tuple[bytes, ...]:
+    """The cache compares the parent's key and all tokens, so its result is that of hashing them."""
+    return tuple(keys_behind(key, tokens, width))
 
 
 def belong(keys: Sequence[bytes], parents: Sequence[bytes | None], tokens: bytes) -> bool:
@@ -116,7 +152,7 @@ class KeyChain:
         """Append the keys of further blocks. ``tokens`` (int64) are the tokens of these blocks only."""
         assert tokens.typecode == "q" and len(tokens) % self._block == 0
         parent = self.keys[-1] if self.keys else self.root
-        self.keys += keys_behind(parent, tokens.tobytes(), self._block * tokens.itemsize)
+        self.keys += keys_from(parent, len(self.keys), tokens.tobytes(), self._block * tokens.itemsize)
 
     def grow_to(self, tokens: array[int]) -> None:
         """Append the keys of all blocks that have none. ``tokens`` are those of the whole sequence."""

@@ -39,6 +39,10 @@ class StoreBudget:
         self._covered: dict[bytes, list[bytes]] = {}
         #: How many covered requests have each block. A block that is here has its parent here.
         self._users: dict[bytes, int] = {}
+        #: By request: its last covered blocks, which are not in `_users`; and their sum. Counting the blocks of a long
+        #: context takes milliseconds, and is needed only if the requests would not fit without sharing any.
+        self._uncounted: dict[bytes, int] = {}
+        self._uncounted_blocks = 0
         #: the running requests that did not fit, or were displaced
         self._left_out: set[bytes] = set()
 
@@ -50,16 +54,27 @@ class StoreBudget:
                 return 0
             self._left_out.discard(request)
             covered = self._covered[request] = []
-        users = self._users
-        for key in keys[len(covered) : max(0, capacity - self._reserved) if self._has_rows else None]:
-            covered.append(key)
-            users[key] = users.get(key, 0) + 1
-        while self._blocks(len(users), len(self._covered)) > capacity:
+        new = keys[len(covered) : max(0, capacity - self._reserved) if self._has_rows else None]
+        covered += new
+        self._uncounted[request] = self._uncounted.get(request, 0) + len(new)
+        self._uncounted_blocks += len(new)
+        if self._blocks(len(self._users) + self._uncounted_blocks, len(self._covered)) <= capacity:
+            return len(covered)
+        self._count()
+        while self._blocks(len(self._users), len(self._covered)) > capacity:
             shortest = min(self._covered, key=lambda each: len(self._covered[each]))
             self.release(shortest)
             self._left_out.add(shortest)
             self._on_displaced(shortest)
         return len(self._covered.get(request, ()))
+
+    def _count(self) -> None:
+        users = self._users
+        for request, blocks in self._uncounted.items():
+            covered = self._covered[request]
+            for key in covered[len(covered) - blocks :]:
+                users[key] = users.get(key, 0) + 1
+        self._uncounted, self._uncounted_blocks = {}, 0
 
     def _admits(self, request: bytes, keys: Sequence[bytes], capacity: int) -> bool:
         limit = int(capacity * (1 - HEADROOM))
@@ -73,6 +88,9 @@ class StoreBudget:
 
     def fits(self, keys: Sequence[bytes], capacity: int) -> bool:
         """Whether the store can keep these blocks beside those of all covered requests."""
+        if self._blocks(len(self._users) + self._uncounted_blocks + len(keys), len(self._covered) + 1) <= capacity:
+            return True
+        self._count()
         shared = bisect_left(keys, True, key=lambda key: key not in self._users)
         return self._blocks(len(self._users) + len(keys) - shared, len(self._covered) + 1) <= capacity
 
@@ -84,7 +102,9 @@ class StoreBudget:
 
     def release(self, request: bytes) -> None:
         self._left_out.discard(request)
-        for key in self._covered.pop(request, ()):
+        covered, uncounted = self._covered.pop(request, []), self._uncounted.pop(request, 0)
+        self._uncounted_blocks -= uncounted
+        for key in covered[: len(covered) - uncounted]:
             if users := self._users.pop(key) - 1:
                 self._users[key] = users
 

@@ -412,8 +412,8 @@ class Exporter:
         for sequence in reversed(self._behind):
             sequence.chain.grow_to(sequence.tokens)
             keys = sequence.chain.keys
-            first = end = link.missing(keys, 0, queued)
             sequence.follow(link)
+            first = end = link.missing(keys, sequence.sent if sequence.is_last_sent_at_target() else 0, queued)
             # A store that is full of running requests evicts this sequence each time, so resends are limited.
             if first < len(keys) and self._budget.fits(keys, link.capacity) and sequence.is_whole_at_target():
                 if free < min(len(keys) - first, self._sender.min_free_blocks):

@@ -23,6 +23,8 @@ MAX_RESENDS = 2
 MIN_SATURATED_S = 0.1
 #: the time constant with which older measurements of the speed fade
 SPEED_MEMORY_S = 5.0
+#: so many keys of a long prefix are looked up in one call
+SCAN_BLOCKS = 128
 
 
 class Sent(NamedTuple):
@@ -83,6 +85,8 @@ class ShadowLink:
         Keys in ``coming`` are about to be queued, and count as present.
         """
         end = min(end, len(keys))
+        while start + SCAN_BLOCKS <= end and self.known.issuperset(keys[start : start + SCAN_BLOCKS]):
+            start += SCAN_BLOCKS
         for position in range(start, end):
             if keys[position] not in self.known and keys[position] not in coming:
                 return position
@@ -155,10 +159,15 @@ class SentSequence:
         if self.link is not link:
             self.link, self.sent, self.sent_again = link, 0, 0
 
+    def is_last_sent_at_target(self) -> bool:
+        """If so, all earlier blocks are there too, because a store evicts a block before its parent."""
+        assert self.link is not None
+        return self.sent == 0 or self.chain.keys[self.sent - 1] in self.link.known
+
     def is_whole_at_target(self) -> bool:
         """Rewind `sent` to the first block that the target has dropped. Returns False once resends are used up."""
         assert self.link is not None
-        if self.sent == 0 or self.chain.keys[self.sent - 1] in self.link.known:
+        if self.is_last_sent_at_target():
             return True
         if self.sent_again == MAX_RESENDS:
             return False

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
-from sglang_kevlar.kv.common.keys import KeyChain, Origin, checkpoint_keys, keys_behind, root_key
+from sglang_kevlar.kv.common.keys import KeyChain, Origin, checkpoint_keys, keys_from, root_key
 from sglang_kevlar.kv.common.request_context import context_of, is_found_by_tokens, tokens_of
 from sglang_kevlar.kv.replication.checkpoint_sender import RECENT_CHECKPOINTS
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
@@ -218,7 +218,7 @@ class Lookups:
     def names_of(self, content: str, origin: Origin, tokens: array[int]) -> list[bytes]:
         """The keys of all full blocks of ``tokens``."""
         whole = tokens[: len(tokens) // self._block * self._block]
-        return keys_behind(root_key(content, *origin), whole.tobytes(), self._block * tokens.itemsize)
+        return keys_from(root_key(content, *origin), 0, whole.tobytes(), self._block * tokens.itemsize)
 
     def last_checkpoint(self, keys: Sequence[bytes]) -> int:
         """The position of the last whole checkpoint that the store has within these blocks; 0 if it has none."""
