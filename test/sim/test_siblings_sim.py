@@ -43,18 +43,25 @@ SCENARIOS = {
     scenarios.crashes_from_load: (5, 3, SMG),
     scenarios.rollout: (4, 1, NO_RETRIES),
     scenarios.poison_requests: (5, 1, SMG),
+    scenarios.pauses: (4, 0, NO_RETRIES),
+    scenarios.lost_lenders: (5, 1, SMG),
+    scenarios.long_loans: (4, 0, SMG),
 }
+#: How much longer than without siblings a lender's clients may wait. Loans do not yield to them at once.
+LENDERS_DELAY_S = lender.YIELD_AFTER_S + 1
 each_scenario = pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 
 
 def check_is_never_worse(scenario: scenarios.Sized, size: int, seed: int, router: Router) -> int:
     """Returns how often a request was lent."""
-    ours, alone, _, _ = scenarios.compare(scenario, size, seed, router)
+    ours, alone, borrowers, lenders = scenarios.compare(scenario, size, seed, router)
     assert ours.requests == alone.requests
     assert ours.failed <= alone.failed, "more requests fail than without siblings"
     assert ours.failed + ours.stalled <= alone.failed + alone.stalled, "more would fail if clients had timeouts"
     for with_siblings, without in zip(ours.poisoned_pods, alone.poisoned_pods, strict=True):
         assert with_siblings <= without + 1, "a poison request takes down more than one further pod"
+    assert borrowers.ours.mean_s <= borrowers.alone.mean_s, "the borrowers' clients wait longer"
+    assert lenders.ours.p99_s <= lenders.alone.p99_s + LENDERS_DELAY_S, "the lenders' clients wait for loans"
     return ours.coverage["lent"]
 
 
@@ -111,6 +118,12 @@ def ignoring_cancels(self: Lender, client: Any, message: Any, real: Any = Lender
         real(self, client, message)
 
 
+async def yielding_at_once(self: Lender, real: Any = Lender.poll) -> None:
+    await real(self)
+    for request in self._yielding:
+        self.hand_back(request)
+
+
 def counting_all(journal: Journal, group: int, epoch: int, counted: bool, real: Any = Journal.fence) -> Any:
     return real(journal, group, epoch, True)
 
@@ -124,6 +137,7 @@ POISON = rules.poison_comes_to_a_borrower
 HANG = partial(POISON, how="hangs")
 NO_LIMIT = borrower, "_limit_after", returning(BatchSize())
 NEVER_SETTLED = Borrower, "_settle_broken_link", returning(None)
+NO_SHORTAGE = Lender, "_shortage", returning((0, 0))
 #: by rule: its scenario, what breaks the rule, and the violation that follows
 RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     "starts at once": (rules.two_borrowers_want_the_last_places, (Lender, "_fits", returning(True)), "lender's queue"),
@@ -135,8 +149,20 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     "streams first": (rules.long_stream_waits_for_kv, (Lender, "_streams_wait", returning(False)), "a stream waits"),
     "loans go home": (
         rules.long_loans_fill_a_lender,
-        (Borrower, "_may_go_home", returning(False)),
+        (Lender, "_lacks_home", returning(True)),
         "beside an idle borrower",
+    ),
+    "loans yield places": (rules.lender_needs_what_it_has_lent, NO_SHORTAGE, "waits for loans"),
+    "loans yield KV": (partial(rules.lender_needs_what_it_has_lent, lacks_kv=True), NO_SHORTAGE, "waits for loans"),
+    "only the needed loans yield": (
+        rules.lender_needs_what_it_has_lent,
+        (Lender, "_lacks_home", returning(False)),
+        "more loans yield",
+    ),
+    "a loan yields after an output": (
+        rules.poison_hangs_a_lender_that_has_a_queue,
+        (Lender, "poll", yielding_at_once),
+        GOES_ON,
     ),
     "a silent borrower is no evidence": (rules.frontend_freezes_under_loans, NEVER_SETTLED, "stranded"),
     "a broken link is dialled again": (rules.frontend_freezes_under_loans, (source, "REDIALS", 0), "stranded"),

@@ -6,10 +6,11 @@ held, moved or retried here. Whatever would disturb it ends it, and its borrower
 
 from __future__ import annotations
 
+import asyncio
 import math
 import secrets
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -38,10 +39,12 @@ from sglang_kevlar.siblings.protocol import (
     Withdrawal,
 )
 
-#: How often a borrower gets a changed offer: one that needs no lender, and one that borrows or still has loans.
+#: How often a borrower gets a changed offer: one whose own replica serves, and one that borrows.
 OFFER_INTERVAL_S, BORROWING_OFFER_INTERVAL_S = 1.0, 0.2
 #: A replica whose queue has not been empty for this long is full. Any request waits there for a step or two.
 BACKLOG_S = 0.5
+#: Loans yield to a request that has been queued for this long, even if their borrowers have no replica.
+YIELD_AFTER_S = 2.0
 MAX_REASON_CHARS = 1000
 
 
@@ -116,6 +119,11 @@ class Lender(RequestHooks):
         self._capacities: dict[GroupLifecycle, Capacity] = {}
         #: since when each replica's queue has not been empty (monotonic time)
         self._queued_since: dict[GroupLifecycle, float] = {}
+        #: The loans that yield to own requests, as of the last poll. Each is handed back after its next output,
+        #: so that one which has just hung or crashed the replica does not leave without a strike.
+        self._yielding: set[InFlight] = set()
+        #: when a loan last yielded (monotonic time); an earlier report of the queue is out of date
+        self._yielded_at = -math.inf
 
     # ---- calls from a link -----------------------------------------------------------------------------------------
 
@@ -205,8 +213,50 @@ class Lender(RequestHooks):
             is_stalled=_makes_no_progress(replica),
             quiet_s=replica.watch.quiet.reported_s(clock.monotonic()),
             takes_kv=replica.features_off.isdisjoint(("kv-replication", "kv-promotion")),
-            has_backlog=self._has_backlog(replica),
         )
+
+    # ---- own requests come first -----------------------------------------------------------------------------------
+
+    def _find_yielding(self, channel: Channel) -> Iterator[InFlight]:
+        """All loans that can go home, and as many others as the `_shortage` needs, the shortest first."""
+        replica = channel.lifecycle
+        if not self._has_backlog(replica):
+            return
+        lacking_places, lacking_tokens = self._shortage(channel)
+        running = [
+            each for each, loan in self._loans.items() if loan.client.replica is replica and each.entry.had_token
+        ]
+        for request in sorted(running, key=lambda each: (self._lacks_home(each), each.entry.context_tokens)):
+            if self._lacks_home(request) and lacking_places <= 0 and lacking_tokens <= 0:
+                return
+            lacking_places -= 1
+            lacking_tokens -= request.entry.context_tokens
+            yield request
+
+    def _lacks_home(self, request: InFlight) -> bool:
+        return self._loans[request].client.need.is_borrowing
+
+    def _shortage(self, channel: Channel) -> tuple[int, int]:
+        """The places and the tokens of KV that overdue own requests lack. Behind a long prefill they lack neither."""
+        replica, due_since = channel.lifecycle, clock.monotonic() - YIELD_AFTER_S
+        has_lasted = self._queued_since.get(replica, math.inf) <= due_since
+        is_prefilling = any(rank.is_prefilling for rank in replica.ranks.values())
+        if not has_lasted or is_prefilling or replica.reported_at <= self._yielded_at:
+            return 0, 0
+        queued = dict(channel.queued())
+        due = (self._dispatcher.find(wire_rid, channel) for wire_rid, since in queued.items() if since <= due_since)
+        overdue = [request for request in due if request is not None and not request.is_lent]
+        of_other_frontends = max(0, replica.queued_requests - len(queued))
+        if not overdue and not of_other_frontends:
+            return 0, 0
+        places = min(len(overdue) + of_other_frontends, self._load_of(replica).requests_without_place)
+        free_tokens = sum(rank.free_tokens or 0 for rank in replica.ranks.values())
+        tokens = sum(request.entry.context_tokens for request in overdue) - free_tokens
+        return max(1, places), tokens  # a scheduler also reserves KV for outputs
+
+    def _yield(self, request: InFlight) -> None:
+        self._yielded_at = clock.monotonic()
+        self.hand_back(request)
 
     # ---- which replica is lent -------------------------------------------------------------------------------------
 
@@ -278,8 +328,7 @@ class Lender(RequestHooks):
             return
         if now < client.offer_due_at and not _is_misleading(client.offer, replica, now):
             return
-        is_borrowing = client.need.is_borrowing or bool(client.requests)
-        client.offer_due_at = now + (BORROWING_OFFER_INTERVAL_S if is_borrowing else OFFER_INTERVAL_S)
+        client.offer_due_at = now + (BORROWING_OFFER_INTERVAL_S if client.need.is_borrowing else OFFER_INTERVAL_S)
         if (offer := self._offer_for(client, replica)) != client.offer:
             client.offer = offer
             client.link.send(offer)
@@ -292,6 +341,8 @@ class Lender(RequestHooks):
             self.hand_back(request)
         if (loan := self._loans.get(request)) is None:
             return None
+        if request in self._yielding:
+            asyncio.get_running_loop().call_soon(self._yield, request)  # the output may end it
         marks = request.entry.marks
         if marks != loan.marks:
             loan.marks = dict(marks)
@@ -368,6 +419,8 @@ class Lender(RequestHooks):
         # The dispatcher may have refused one: for a limit of the queue, or as a poison request.
         for request in [each for each in self._loans if in_flight.get(each.entry.rid) is not each]:
             self.hand_back(request, "it has ended with an error")
+        channels = self._groups.channels.values() if self._loans else ()
+        self._yielding = {request for channel in channels for request in self._find_yielding(channel)}
         self.review()
 
 

@@ -12,6 +12,7 @@ from kevlar_testing.sim.siblings_pod import PASS_S, Pod
 from kevlar_testing.sim.siblings_replica import is_lent
 from sglang_kevlar.core.batch_sizes import BatchSize
 from sglang_kevlar.core.fleet import GIVE_BACK_AFTER_S
+from sglang_kevlar.siblings.lender import YIELD_AFTER_S
 
 SMALL_POOL = Engine(places=8, pool_tokens=10_000)
 
@@ -92,6 +93,40 @@ async def long_loans_fill_a_lender(fleet: Fleet) -> None:
     await fleet.until(lambda: own.error is not None, "the lender's own request ends")
     assert own.longest_wait_s <= REACTION_S, "a lender's own request waits beside an idle borrower"
     assert len(borrower.replica.running) == len(streams)
+
+
+async def lender_needs_what_it_has_lent(fleet: Fleet, lacks_kv: bool = False) -> None:
+    """While the borrower is still down. Two loans make way for two requests, or for the KV of a long one."""
+    if lacks_kv:
+        fleet.engine = SMALL_POOL
+    borrower, lender = await _start(fleet, 2, restart_s=30)
+    loans = 4 if lacks_kv else fleet.engine.places
+    await _streams(fleet, [borrower], loans, prompt=2000 if lacks_kv else 32, tokens=150)
+    borrower.kill_rank()
+    await asyncio.sleep(2 * REACTION_S)
+    own = [fleet.new_request(40, prompt) for prompt in ([4500] if lacks_kv else [32, 32])]
+    for request in own:
+        fleet.send(request, lender)
+    await asyncio.sleep(YIELD_AFTER_S + 2 * REACTION_S)
+    assert all(each.has_token for each in own), "a lender's own request waits for loans"
+    assert (borrower.actor.groups.count_borrowed(), len(fleet.loans)) == (loans - 2, loans), (
+        "more loans yield than the queue needs"
+    )
+
+
+async def poison_hangs_a_lender_that_has_a_queue(fleet: Fleet) -> None:
+    """It does so just before its loan would yield."""
+    borrower, *_ = await _start(fleet, 3, restart_s=24)
+    borrower.kill_rank()
+    await asyncio.sleep(GIVE_BACK_AFTER_S)
+    poison = fleet.send_poison(Poison("hangs", 6), borrower)
+    await fleet.until(lambda: fleet.loans, "the request is lent")
+    lender = _lender_of(fleet)
+    for _ in range(fleet.engine.places):
+        fleet.send(fleet.new_request(40, 32), lender)
+    await fleet.until(lambda: borrower in poison.victims or len(poison.victims) > 1, "the second hang")
+    assert poison.victims == [lender, borrower], "a poison request has gone on after it took a lender down"
+    fleet.leave(poison)
 
 
 # ---- broken links and lost lenders
