@@ -123,7 +123,7 @@ def test_our_router_moves_requests_only_if_another_server_has_a_replica(models, 
 
 
 @needs_smg
-def test_a_request_that_raises_costs_three_pods_one_reset(models: Path, tmp_path: Path) -> None:
+def test_a_request_that_raises_costs_one_of_three_pods_two_resets(models: Path, tmp_path: Path) -> None:
     env = {"KEVLAR_TEST_BROKEN": "raises_for_token_778"}
     with (
         running_pods(KevlarPod, 3, models / "llama-f32", tmp_path, env=env) as pods,
@@ -134,9 +134,9 @@ def test_a_request_that_raises_costs_three_pods_one_reset(models: Path, tmp_path
         assert answer.status == 400 and "a fault that was put in on purpose" in answer.error
         for pod in pods:
             pod.wait_ready()
-        assert sorted(pod.server.group(0)["epoch"] for pod in pods) == [1, 1, 2]
+        assert sorted(pod.server.group(0)["epoch"] for pod in pods) == [1, 1, 3]
         failovers = [record for pod in pods for record in pod.server.status()["failovers"]]
-        assert [record["recovery"]["method"] for record in failovers] == ["reset"]
+        assert [record["recovery"]["method"] for record in failovers] == ["reset"] * 2
         assert [pod.server.log.read_text().count("Load weight begin") for pod in pods] == [1, 1, 1]
 
 

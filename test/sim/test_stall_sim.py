@@ -45,6 +45,18 @@ def test_a_hang_stalls_the_other_streams_for_seconds(
     play_stalls(script, is_external)
 
 
+def test_a_request_whose_first_token_is_in_a_hung_detokenizer_leaves_with_the_streams() -> None:
+    async def script(w: StallWorld) -> None:
+        streams = await w.streams(3)
+        w.hang(0, "detokenizer")
+        without_token = w.ask_on(0, 5)
+        await asyncio.sleep(HANG_TIMEOUT_S + 5)
+        assert w.longest_wait_s([*streams, without_token]) <= 5
+        await w.finish()
+
+    play_stalls(script)
+
+
 @both
 def test_requests_leave_an_idle_loop_that_hangs(is_external: bool) -> None:
     async def script(w: StallWorld) -> None:

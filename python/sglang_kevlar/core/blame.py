@@ -17,6 +17,15 @@ the default --poison-deaths of 2:
 * A request whose failures are further apart is tried with its last failover, for as long as its longest gap.
 * An incident during an audit's probe is a strike too, but singles out no request: the probe may be the cause.
 * A failure soon after a reset convicts no request, and costs none a failover: the reset may be the cause.
+
+A broken server can give all of this evidence by itself, and in a fleet the others could serve the request. So there the
+evidence is only a *charge*, and a conviction needs one of these proofs:
+
+* The request has failed on another server too. If a sibling lends its replica, the request waits for this *second
+  opinion*. A lender's own finding is a charge as well, which the borrower's replica has to confirm.
+* Without such a sibling, a canary (`core.canaries`) has run well between the request's last two failures.
+
+If the request passes instead, or the canary fails, the replica is to blame.
 """
 
 from __future__ import annotations
@@ -25,7 +34,7 @@ import logging
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import pairwise
 from typing import NamedTuple
@@ -33,9 +42,10 @@ from typing import NamedTuple
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_limits import BatchLimits, may_be_load
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT
+from sglang_kevlar.core.canaries import Canaries
 from sglang_kevlar.core.digest_cache import DigestCache
 from sglang_kevlar.core.evidence import EpochId, Incident, Stage, Strike, Verdict
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal
@@ -66,6 +76,8 @@ DOUBTFUL_CONVICTIONS = 3
 LOOP_INTERVAL_S = 120.0
 #: how many incidents can still be found by their epoch; a strike keeps its own for longer
 MAX_INCIDENTS = 256
+#: how long a request waits for a sibling's capacity; after that, a canary has to do
+MAX_SECOND_OPINION_WAIT_S = 30.0
 
 _AT_INTAKE = "as soon as they were given it"
 _WITHOUT_TOKEN = "while running it, with no token delivered in between"
@@ -82,6 +94,8 @@ class Standing(Enum):
     NEEDS_TRIAL = auto()
     #: The same, and no other request runs on its group.
     NEEDS_ISOLATION = auto()
+    #: It runs only on a borrowed group.
+    NEEDS_SECOND_OPINION = auto()
     #: It does not run. It is to blame, unless another group turns out to have failed at the same time. Or it waits for
     #: the verdict on such a request.
     ACCUSED = auto()
@@ -99,6 +113,16 @@ class Conviction(NamedTuple):
     epochs: list[EpochId]
 
 
+@dataclass
+class Case:
+    """A charge against a request, until it is proven or dropped."""
+
+    #: the one with the `Strike.charge`
+    strike: Strike
+    opened_at: float
+    awaits_second_opinion: bool
+
+
 class Judge:
     def __init__(
         self, settings: FailoverSettings, journal: Journal, served_s: Callable[[], float] = clock.monotonic
@@ -109,9 +133,13 @@ class Judge:
         self._max_redirects = settings.max_redirects
         #: the streak that needs a trial; a first failure never does
         self._trial_streak = max(2, settings.poison_deaths)
+        #: How many tokens clear a request of a charge. The journal may have lagged behind the scheduler that crashed.
+        self._case_tokens = CLEAN_TOKENS + settings.journal_interval
         #: Other frontends have requests on the same groups, so being the only request here proves nothing.
         self._sees_all_requests = not journal.mark
         self.limits = BatchLimits(served_s)
+        #: None outside a fleet, where a charge by an own group needs no proof
+        self.canaries: Canaries | None = None
         #: what the clients of poison requests were told
         self.convicted: DigestCache[str] = DigestCache(served_s)
         #: the strikes of suspects whose clients have left, or were told to retry
@@ -119,6 +147,9 @@ class Judge:
         self._incidents: OrderedDict[EpochId, Incident] = OrderedDict()
         #: the accused requests, each with the incident that will convict it
         self._accused: dict[InFlight, Incident] = {}
+        self._cases: dict[InFlight, Case] = {}
+        #: the suspects whose canary has failed, until `take_victims`
+        self._victims: list[InFlight] = []
         #: The requests that wait for the verdict on an accused one, each with that one. Its retries wait, because a
         #: crash of another group would look like an outage. Its bystanders wait if they need their failovers back.
         self._awaiting_verdict: dict[InFlight, InFlight] = {}
@@ -142,6 +173,7 @@ class Judge:
         """A group is lost, and its ``requests`` are about to be fenced. `take_convictions` has what follows."""
         previous = self._last_loss_of(loss.group)
         incident = self._record(loss, now)
+        incident.is_borrowed = lifecycle.known.is_borrowed
         # Asked before the strikes, which change the standings.
         on_trial = next((request for request in requests if self._was_on_trial(request, incident)), None)
         was_isolated = on_trial is not None and self.standing(on_trial) is Standing.NEEDS_ISOLATION
@@ -149,10 +181,12 @@ class Judge:
         if not loss.is_on_purpose:
             self._find_common_cause(incident)
         may_be_too_large = self._weigh_load(incident, previous, lifecycle)
-        has_unknown_requests = incident.id in self._probed or lifecycle.known.is_borrowed
+        incident.has_sole_suspect = sum(not request.is_probe for request in suspects) == 1
+        self._weigh_canary(incident, suspects)
+        has_unknown_requests = incident.id in self._probed or incident.is_borrowed
         prime_suspect = None if has_unknown_requests else self._single_out(incident, suspects, on_trial)
         _log_verdict(incident, loss, len(suspects), prime_suspect)
-        if prime_suspect is None or incident.facts.is_worn:
+        if prime_suspect is None or incident.facts.is_worn or incident.identified is not None:
             return
 
         has_no_other_cause = self._was_alone(prime_suspect, suspects) and not may_be_too_large
@@ -178,13 +212,22 @@ class Judge:
             logger.info("Verdict on %s: nobody. Evidence: %s.", incident, evidence)
             del self._incidents[group, epoch]  # a later failure of this epoch is another incident
 
-    def on_identified(self, request: InFlight, failure: Failure) -> Conviction:
-        """The request's scheduler has reproduced its crash with this request alone (`worker.poison_bisect`)."""
-        earlier = [strike.incident for strike in self._streak(request)]
-        return self._convict(request, failure, [*earlier, self.incident(request.attempt.group, request.attempt.epoch)])
+    def on_identified(self, request: InFlight, failure: Failure) -> Conviction | None:
+        """The request's scheduler has reproduced its crash with this request alone (`worker.poison_bisect`).
+
+        Without a conviction the request stays on its group, whose loss follows and brings the charge.
+        """
+        incident = self.incident(request.attempt.group, request.attempt.epoch)
+        is_borrowed = request.ran_on is not None and request.ran_on.known.is_borrowed
+        if self.canaries is None and not is_borrowed:
+            earlier = [strike.incident for strike in self._streak(request)]
+            return self._convict(request, failure, [*earlier, incident])
+        incident.identified = request.attempt.wire_rid, failure
+        self.on_poison_elsewhere([incident.id])  # the other requests are cleared, however the case ends
+        return None
 
     def on_poison_elsewhere(self, epochs: Iterable[EpochId]) -> None:
-        """These incidents were caused by a request that is not in the journal: a probe, or another frontend's."""
+        """These incidents were caused by a request that is not ours to judge: a probe, or another frontend's."""
         for group, epoch in epochs:
             self.incident(group, epoch).verdict = Verdict.REQUEST
         self.limits.on_conviction()
@@ -195,9 +238,11 @@ class Judge:
             if strike.is_singled_out:
                 strike.incident.has_prime_suspect = False
 
-    def on_success(self) -> None:
+    def on_success(self, request: InFlight) -> None:
         """A request has run to its end."""
         self._convictions_in_a_row.clear()
+        if self.canaries is not None:
+            self.canaries.on_success(request)
 
     def on_unfinished(self, request: InFlight, others: Iterable[InFlight]) -> InFlight | None:
         """A request has ended early. If it is a suspect, one retry gets its strikes.
@@ -219,8 +264,9 @@ class Judge:
         """If the request is the retry of a suspect, it gets that one's strikes."""
         if (strikes := self._left_strikes.take(request.digest)) is not None:
             self._inherit(request, strikes)
-        for accused in self._accused:
-            if accused.entry.prompt_tokens == request.entry.prompt_tokens and accused.digest() == request.digest():
+        for accused in (*self._accused, *self._cases):
+            is_as_long = accused is not request and accused.entry.prompt_tokens == request.entry.prompt_tokens
+            if is_as_long and accused.digest() == request.digest():
                 self._awaiting_verdict[request] = accused
 
     # ---- verdicts ------------------------------------------------------------------------------------------------
@@ -235,6 +281,8 @@ class Judge:
     def standing(self, request: InFlight) -> Standing:
         if request in self._accused or request in self._awaiting_verdict:
             return Standing.ACCUSED
+        if self._cases and (standing := self._standing_in_case(request)) is not None:
+            return standing
         if not request.entry.strikes:
             return Standing.FREE
         is_last_try = self._is_last_try(request)
@@ -252,12 +300,38 @@ class Judge:
         has_no_token = last.stage is Stage.PREFILL and last.tokens == request.delivered_tokens
         return Standing.PACED if has_no_token else Standing.FREE
 
-    def take_convictions(self, now: float, may_be_outage: Callable[[float], bool]) -> list[Conviction]:
-        """Settle the accusations.
+    def needs_canary(self, request: InFlight) -> bool:
+        """Whether the request's next failure on an own group could lead to a charge."""
+        if self.canaries is None or not request.entry.strikes:
+            return False
+        if self.standing(request).is_tried:
+            return True
+        streak = self._streak(request)
+        return bool(streak) and streak[-1].incident.has_sole_suspect and len(streak) + 1 >= self._poison_deaths
+
+    def awaits_canary(self, request: InFlight, lifecycle: GroupLifecycle) -> bool:
+        """Whether the request must not go to this group yet. No suspect runs beside a canary, which it might crash."""
+        if self.canaries is None or lifecycle.known.is_borrowed:
+            return False
+        epoch_id = lifecycle.group, lifecycle.epoch
+        if epoch_id in self.canaries.running:
+            return self.has_streak(request)
+        return self.needs_canary(request) and not self._has_canary(request, epoch_id)
+
+    def take_victims(self) -> list[tuple[InFlight, Failure]]:
+        """The suspects whose canary has failed too, each with its error if no other group can take it."""
+        victims, self._victims = self._victims, []
+        why = "this server's replica fails on a harmless request too: try another server"
+        return [(each, Failure(503, f"request {each.entry.rid}: {why}", "no_group", RETRY_AFTER_S)) for each in victims]
+
+    def take_convictions(
+        self, now: float, may_be_outage: Callable[[float], bool], has_lender: Callable[[InFlight], bool]
+    ) -> list[Conviction]:
+        """Settle the accusations, and then the cases.
 
         ``may_be_outage``: whether another group may yet turn out to have failed too, so many seconds after a loss.
+        ``has_lender``: see `Borrowing.may_give_second_opinion`.
         """
-        convictions = []
         for request, incident in list(self._accused.items()):
             assert incident.lost_at is not None
             was_in = {strike.incident for strike in request.entry.strikes}
@@ -266,10 +340,15 @@ class Judge:
             if not is_cleared and may_be_outage(now - incident.lost_at):
                 continue
             del self._accused[request]
-            awaiting = self._awaiting_verdict.items()
-            self._awaiting_verdict = {other: accused for other, accused in awaiting if accused is not request}
-            if not is_cleared and (conviction := self._convict_accused(request)) is not None:
-                convictions.append(conviction)
+            if not is_cleared and (charge := self._charge_against(request)) is not None:
+                strike = next(each for each in reversed(request.entry.strikes) if each.incident is incident)
+                strike.charge = charge
+                self._open_case(request, strike, now)
+        settled = (self._settle(request, case, now, has_lender) for request, case in list(self._cases.items()))
+        convictions = [each for each in settled if each is not None]
+        if self._awaiting_verdict:
+            pending, awaiting = {*self._accused, *self._cases}, self._awaiting_verdict.items()
+            self._awaiting_verdict = {other: accused for other, accused in awaiting if accused in pending}
         return convictions
 
     def has_streak(self, request: InFlight) -> bool:
@@ -295,7 +374,8 @@ class Judge:
             doubted = {incident for convicted_of in self._convictions_in_a_row for incident in convicted_of}
             if doubted.issuperset(incidents):
                 return True
-        if any(incident.verdict is not Verdict.OPEN or self.limits.may_explain(incident) for incident in incidents):
+        unexplained = Verdict.OPEN, Verdict.REPLICA
+        if any(incident.verdict not in unexplained or self.limits.may_explain(incident) for incident in incidents):
             return False
         return not any(self._may_explain(request, incidents) for request in requests if request.entry.strikes)
 
@@ -345,6 +425,28 @@ class Judge:
             self.limits.on_crash(lifecycle, batch, self._same_crashes_in_loop(incident))
         return self.limits.could_be_smaller(lifecycle, batch)
 
+    def _weigh_canary(self, incident: Incident, suspects: Sequence[InFlight]) -> None:
+        """Clear the suspects that a canary has stood in for, if it has failed and nothing else explains that."""
+        if self.canaries is None or (canary := self.canaries.running.pop(incident.id, None)) is None:
+            return
+        may_be_others = any(len(self._streak(each)) > 1 for each in suspects)
+        may_be_load = bool(suspects) and (incident.verdict is Verdict.LOAD or self.limits.may_explain(incident))
+        is_explained = incident.verdict in (Verdict.NOBODY, Verdict.REQUEST, Verdict.FEATURE) or incident.facts.is_worn
+        if may_be_others or may_be_load or is_explained or incident.began_at < canary.sent_at:
+            return
+        for request in canary.suspects:
+            own = [strike.incident for strike in self._trial_strikes(request) if not strike.incident.is_borrowed]
+            _blame_replica(own, f"a canary has failed too, on {incident}")
+            # Another frontend's suspect may have crashed the canary, which must not end a stream.
+            if self._sees_all_requests or not request.delivered_tokens or request.may_start_again:
+                self._victims.append(request)
+
+    def _has_canary(self, request: InFlight, epoch_id: EpochId) -> bool:
+        """Whether a canary has run well in this epoch since the request's last failure."""
+        if self.canaries is None or not (strikes := _evidence_against(request)):
+            return False
+        return self.canaries.has_passed(epoch_id, since=strikes[-1].incident.began_at)
+
     def _crash_before(self, incident: Incident, previous: Incident | None, lifecycle: GroupLifecycle) -> EpochId | None:
         for other in reversed(self._incidents.values()):
             is_connected = other is previous or other.id in incident.sources
@@ -377,11 +479,20 @@ class Judge:
         has_reached_group = stage is not Stage.ABSENT or run_s >= MIN_INTAKE_CRASH_S
         if has_reached_group:
             incident.sources.update(strike.incident.id for strike in entry.strikes)
-        self._journal.add_strike(entry, Strike(incident, stage, request.delivered_tokens, run_s, is_counted))
+        strike = Strike(incident, stage, request.delivered_tokens, run_s, is_counted)
+        strike.follows_canary = self._has_canary(request, incident.id)
+        wire_rid, charge = incident.identified or (None, None)
+        if wire_rid == request.attempt.wire_rid:
+            strike.charge = charge
+            self._open_case(request, strike, clock.monotonic())
+        self._journal.add_strike(entry, strike)
 
     def _inherit(self, request: InFlight, strikes: Sequence[Strike]) -> None:
         logger.info("Request %r is the retry of a suspect, and is suspected in its place.", request.entry.rid)
-        self._journal.inherit_strikes(request.entry, [replace(strike) for strike in strikes])
+        inherited = [replace(strike) for strike in strikes]
+        self._journal.inherit_strikes(request.entry, inherited)
+        if charged := [strike for strike in inherited if strike.charge is not None]:
+            self._open_case(request, charged[-1], clock.monotonic())
 
     def _streak(self, request: InFlight, max_gap: int = CLEAN_TOKENS) -> list[Strike]:
         """The latest strikes with at most ``max_gap`` tokens between them and after the last, the oldest first.
@@ -452,24 +563,72 @@ class Judge:
             if other is not request and self._journal.attempts_left(other.entry) <= 0:
                 self._awaiting_verdict[other] = request
 
-    def _convict_accused(self, request: InFlight) -> Conviction | None:
+    def _charge_against(self, request: InFlight) -> Failure | None:
         """None if outages account for too many of its strikes. It then stays singled out."""
         rid, streak = request.entry.rid, self._streak(request)
         if sum(not strike.incident.is_common for strike in streak) >= self._poison_deaths:
-            incidents = [strike.incident for strike in streak]
-            groups = ", ".join(str(incident.group) for incident in incidents)
+            groups = ", ".join(str(strike.incident.group) for strike in streak)
             died = f"worker groups {groups} died one after the other {_how(streak)}; it is not given to another group"
-            failure = Failure(500, f"request {rid}: {died}", "poison")
-        elif self._journal.attempts_left(request.entry) < 0:
-            incidents = [strike.incident for strike in _evidence_against(request)]
-            failure = Failure(500, f"request {rid}: moved {self._max_redirects} times, the limit", "redirect_limit")
-        else:
-            return None
+            return Failure(500, f"request {rid}: {died}", "poison")
+        if self._journal.attempts_left(request.entry) < 0:
+            return Failure(500, f"request {rid}: moved {self._max_redirects} times, the limit", "redirect_limit")
+        return None
+
+    # ---- cases ---------------------------------------------------------------------------------------------------
+
+    def _open_case(self, request: InFlight, strike: Strike, now: float) -> None:
+        may_be_lent = self.canaries is not None and not strike.incident.is_borrowed
+        self._cases[request] = Case(strike, now, may_be_lent and self._journal.attempts_left(request.entry) >= 0)
+
+    def _standing_in_case(self, request: InFlight) -> Standing | None:
+        if (case := self._cases.get(request)) is None:
+            # The requests of a call may be copies of each other, and fail together anyway.
+            has_charged_call = request.call is not None and any(each.call is request.call for each in self._cases)
+            return Standing.ACCUSED if has_charged_call else None
+        if self._is_proven(request, case):
+            return Standing.ACCUSED
+        return Standing.NEEDS_SECOND_OPINION if case.awaits_second_opinion else Standing.NEEDS_ISOLATION
+
+    def _is_proven(self, request: InFlight, case: Case) -> bool:
+        charged = case.strike
+        if self.canaries is None:
+            return not charged.incident.is_borrowed
+        # A server that dies whole may not have said that it had started the request.
+        reached = (each for each in request.entry.strikes if each.is_open and each.run_s >= 0)
+        alike = [each for each in reached if abs(each.tokens - charged.tokens) <= self._case_tokens]
+        is_charged_here = any(each.charge is not None and not each.incident.is_borrowed for each in alike)
+        has_failed_elsewhere = any(each.incident.is_borrowed for each in alike)
+        return is_charged_here and (has_failed_elsewhere or (charged.follows_canary and not case.awaits_second_opinion))
+
+    def _settle(
+        self, request: InFlight, case: Case, now: float, has_lender: Callable[[InFlight], bool]
+    ) -> Conviction | None:
+        """Close the case if its outcome is known."""
+        entry, strike = request.entry, case.strike
+        has_left = self._journal.get(entry.rid) is not entry
+        if case.awaits_second_opinion and entry.attempt is None and self.standing(request) is not Standing.ACCUSED:
+            is_overdue = now - case.opened_at > MAX_SECOND_OPINION_WAIT_S
+            case.awaits_second_opinion = not is_overdue and has_lender(request)
+        has_ended_well = request.ended and not request.abort_requested
+        if strike.is_open and self._is_proven(request, case):
+            del self._cases[request]
+            return self._convict_charged(request, strike)
+        if strike.is_open and (has_ended_well or request.delivered_tokens - strike.tokens > self._case_tokens):
+            _blame_replica([strike.incident], f"request {entry.rid[:128]!r} has run well on {request.ran_on}")
+        if has_left or not strike.is_open:
+            del self._cases[request]
+        return None
+
+    def _convict_charged(self, request: InFlight, strike: Strike) -> Conviction:
+        assert strike.charge is not None
+        streak = self._streak(request)
+        strikes = _evidence_against(request) if strike.charge.kind == "redirect_limit" else streak
+        incidents = [each.incident for each in strikes]
         # A fault that has let the prefill pass might strike any request.
-        if not all(strike.is_before_token for strike in streak):
+        if strike.incident.identified is None and not all(each.is_before_token for each in streak):
             self._convictions_in_a_row.append(incidents)
             del self._convictions_in_a_row[:-DOUBTFUL_CONVICTIONS]
-        return self._convict(request, failure, incidents)
+        return self._convict(request, strike.charge, incidents)
 
     def _convict(self, request: InFlight, failure: Failure, incidents: Sequence[Incident]) -> Conviction:
         for incident in incidents:
@@ -485,6 +644,12 @@ def _evidence_against(request: InFlight) -> list[Strike]:
     """The request's strikes that are evidence, and have the site of the last such strike."""
     strikes = [strike for strike in request.entry.strikes if strike.is_evidence]
     return [strike for strike in strikes if strike.incident.facts.site == strikes[-1].incident.facts.site]
+
+
+def _blame_replica(incidents: Sequence[Incident], evidence: str) -> None:
+    for incident in incidents:
+        incident.verdict = Verdict.REPLICA
+        logger.warning("Verdict on %s: the replica. Evidence: %s.", incident, evidence)
 
 
 def _is_fresh(request: InFlight) -> bool:
@@ -534,6 +699,8 @@ def _stage_of(request: InFlight, began_at: float, is_crash: bool, exit_s: float 
 
 def _may_hang_in_prefill(request: InFlight, stall: Stall) -> bool:
     """Whether the stalled group may be taking in this request, or prefilling it."""
+    if stall.site == "detokenizer":
+        return False  # it holds back the first token of every prefill that ends
     sent_at = request.attempt.sent_at
     match _stage_of(request, stall.certain_since, is_crash=False):
         case Stage.PREFILL:

@@ -18,8 +18,13 @@ class Borrowing:
     """The rules for borrowed groups. This base class stands for a server that has none."""
 
     def lenders_for(self, request: InFlight) -> Iterable[int]:
-        """The borrowed groups that would take a request now. Asked only while no own group is healthy."""
+        """The borrowed groups that would take a request now. Asked only while no own group is healthy, and of a
+        request that needs a second opinion."""
         return ()
+
+    def may_give_second_opinion(self, request: InFlight) -> bool:
+        """Whether a borrowed group takes this suspect, or would if it had capacity."""
+        return False
 
     def queue_key(self, request: InFlight) -> Hashable:
         """Equal for held requests that have about the same `lenders_for`."""

@@ -23,8 +23,9 @@ class Symptom(StrEnum):
     #: a remote group that exits when its requests have migrated
     EXITING = auto()
     STALLED = auto()
-    #: while it schedules, detokenizes or idles
+    #: while it schedules or idles
     STALLED_OUTSIDE_PASS = auto()
+    DETOKENIZER_STALLED = auto()
 
     def of(self, subject: str) -> Suspicion:
         return Suspicion(f"{subject} {_PHRASES[self]}", self)
@@ -35,7 +36,9 @@ _PHRASES = {
     Symptom.EXITING: "is told to end",
     Symptom.STALLED: "has stalled in a forward pass",
     Symptom.STALLED_OUTSIDE_PASS: "has stalled outside a forward pass",
+    Symptom.DETOKENIZER_STALLED: "has stalled",
 }
+STALL_SYMPTOMS = frozenset({Symptom.STALLED, Symptom.STALLED_OUTSIDE_PASS, Symptom.DETOKENIZER_STALLED})
 
 
 class Suspicion(msgspec.Struct, frozen=True):

@@ -248,8 +248,10 @@ class Dispatcher(Generic[RequestT]):
         again = f"request {request.entry.rid} is not tried, because an equal one ended a worker group. {told}"
         return Failure(500, again, "poison")
 
-    def convict(self, conviction: Conviction) -> None:
-        """Refuse a poison request. Its client may have left."""
+    def convict(self, conviction: Conviction | None) -> None:
+        """Refuse a poison request, if one was found. Its client may have left."""
+        if conviction is None:
+            return
         request, failure, epochs = conviction
         for hook in self.hooks:
             hook.on_poison(request.digest(), failure.message, epochs)
@@ -258,9 +260,14 @@ class Dispatcher(Generic[RequestT]):
 
     def follow_verdicts(self) -> None:
         """Refuse the convicted, free the held suspects that are cleared, and hold back those that need a trial."""
-        for conviction in self.judge.take_convictions(clock.monotonic(), self._may_be_outage):
+        has_lender = self.groups.borrowing.may_give_second_opinion
+        for conviction in self.judge.take_convictions(clock.monotonic(), self._may_be_outage, has_lender):
             self.convict(conviction)
         self.waiting.requeue(self.trials.review())
+        for victim, failure in self.judge.take_victims():
+            rid = victim.entry.rid
+            if rid in self.waiting and self.in_flight[rid] is victim and not self.eligibility.is_served(victim):
+                self.refuse(self.in_flight[rid], failure)
 
     def _may_be_outage(self, lost_for_s: float) -> bool:
         """Whether another group may have failed together with one that was lost so long ago."""
@@ -788,7 +795,7 @@ class Dispatcher(Generic[RequestT]):
         if entry.attempt is not None:
             self._uncount(request, has_ended=True)
             if entry.had_token and refusal is None:
-                self.judge.on_success()
+                self.judge.on_success(request)
             # Relay mode counts no tokens of a response that is not streamed.
             if request.delivered_tokens and not request.is_probe:
                 self.groups.router.traffic.output_tokens.add(request.delivered_tokens)

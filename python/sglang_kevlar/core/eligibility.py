@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 
+from sglang_kevlar.core.blame import Standing
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.context_limits import ContextNeed, with_context
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
@@ -37,7 +38,8 @@ class Eligibility:
     def is_served(self, request: InFlight) -> bool:
         """Whether a serving or a borrowed group has the weights for this request, and fits it."""
         needs_certain_weights = request.delivered_tokens or request.constraint is not None
-        if self.groups.limits.steps or needs_certain_weights or self.adapter_holders(request):
+        is_particular = needs_certain_weights or self.adapter_holders(request) or self.needs_second_opinion(request)
+        if self.groups.limits.steps or is_particular:
             return bool(self._fitting(request))
         return self.groups.router.any_serves(self.weights_for(request.entry)) or bool(self.borrowable(request))
 
@@ -49,9 +51,9 @@ class Eligibility:
         return self.groups.router.in_role(request.entry, self.candidates(request))
 
     def borrowable(self, request: InFlight) -> Loads:
-        """The borrowed groups that would run the request now; none while an own group is healthy."""
+        """The borrowed groups that would run the request now; none while an own group is healthy and may run it."""
         groups = self.groups
-        if not groups.is_borrowing():
+        if not groups.is_borrowing() and not self.needs_second_opinion(request):
             return {}
         loads = {group: groups.router.load_of(group) for group in groups.borrowing.lenders_for(request)}
         weights = self.weights_for(request.entry)
@@ -59,6 +61,10 @@ class Eligibility:
         # A smaller group than the own one might end the response early.
         context_tokens = min(self._context_need(request).preferred, groups.limits.present.max_req_input_len)
         return with_context(context_tokens, _with_its_weights(request, loads))
+
+    def needs_second_opinion(self, request: InFlight) -> bool:
+        """Whether only a borrowed group may get this held request."""
+        return bool(request.entry.strikes) and self.trials.standing(request.entry.rid) is Standing.NEEDS_SECOND_OPINION
 
     def weights_for(self, entry: Entry) -> WeightsName:
         """The name of the weights that a group must have to run this request."""
@@ -124,7 +130,8 @@ class Eligibility:
         return not request.is_relayed and any(hook.needs_exact_group(request) for hook in self.hooks)
 
     def _fitting(self, request: InFlight) -> Loads:
-        if borrowable := self.borrowable(request):
+        borrowable = self.borrowable(request)
+        if borrowable or self.needs_second_opinion(request):
             return borrowable
         limits = self.groups.limits
         loads = _with_its_weights(request, self.groups.router.with_weights(self.weights_for(request.entry)))

@@ -13,6 +13,7 @@ from typing import Literal
 import msgspec
 
 from sglang_kevlar.core.batch_sizes import BatchRecord
+from sglang_kevlar.core.failure import Failure
 
 #: a group and one of its epochs
 EpochId = tuple[int, int]
@@ -38,6 +39,8 @@ class Verdict(StrEnum):
     FEATURE = auto()
     #: a GPU or its links
     DEVICE = auto()
+    #: the replica, for a cause that is not known: its suspect has run well since, or a canary has failed too
+    REPLICA = auto()
     #: an operator or a signal has ended the group, its host or network has failed, or its stall has ended by itself
     NOBODY = auto()
 
@@ -137,6 +140,12 @@ class Incident:
     sources: set[EpochId] = field(default_factory=set)
     #: whether a request was the only one without a token, and has yet to be tried alone for that
     has_prime_suspect: bool = False
+    #: whether the loss was evidence against only one request of a client
+    has_sole_suspect: bool = False
+    #: whether the lost group was another server's
+    is_borrowed: bool = False
+    #: the wire id of the attempt with which a bisection has reproduced the crash, and what its client would be told
+    identified: tuple[str, Failure] | None = None
 
     @property
     def id(self) -> EpochId:
@@ -174,10 +183,20 @@ class Strike:
     is_counted: bool
     #: whether the incident points at this request more than at the others, so that its next trial is alone
     is_singled_out: bool = False
+    #: whether a canary had run well in this epoch, after the request's previous failure
+    follows_canary: bool = False
+    #: If this server holds the incident against this request alone: what its client is told once that is proven.
+    charge: Failure | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the request may yet be found to have caused the incident."""
+        is_charged = self.charge is not None and self.incident.verdict is Verdict.REQUEST
+        return is_charged or self.incident.verdict is Verdict.OPEN
 
     @property
     def is_evidence(self) -> bool:
-        return self.stage is not Stage.ABSENT and self.incident.verdict is Verdict.OPEN
+        return self.is_open and (self.stage is not Stage.ABSENT or self.charge is not None)
 
     @property
     def is_before_token(self) -> bool:

@@ -350,8 +350,12 @@ class EpochWatch:
         scheduling = [beat.is_scheduling for beat in busy.values() if name in busy]
         if self.stall is None:
             since = now - stalled[name]
-            self.stall = Stall(since, since, since - INTAKE_S - self._last_step_s if any(scheduling) else math.inf)
-        symptom = Symptom.STALLED_OUTSIDE_PASS if all(scheduling) else Symptom.STALLED
+            intake_since = since - INTAKE_S - self._last_step_s if any(scheduling) else math.inf
+            self.stall = Stall(since, since, intake_since, site=site_of(name))
+        if site_of(name) == "detokenizer":
+            symptom = Symptom.DETOKENIZER_STALLED
+        else:
+            symptom = Symptom.STALLED_OUTSIDE_PASS if all(scheduling) else Symptom.STALLED
         suspicions.append(symptom.of(_subject(name, obs)))
 
     def _is_step_stalled(self, busy: Mapping[str, Heartbeat], is_compiling: bool, tick: float) -> bool:

@@ -107,7 +107,7 @@ class SwitchBoard:
         if diagnosis is not None and (feature := diagnosis.feature):
             self.switches[group][feature] = Switch("off", "crash", cause)
             self._confirm(feature)
-        elif incident.verdict in (Verdict.OPEN, Verdict.REQUEST, Verdict.LOAD):  # a verdict may be revised
+        elif incident.verdict in (Verdict.OPEN, Verdict.REPLICA, Verdict.REQUEST, Verdict.LOAD):  # it may be revised
             self._crashes[group].append(incident)
 
     def forget(self, group: int) -> None:

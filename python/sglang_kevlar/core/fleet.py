@@ -68,7 +68,7 @@ class ReplicaOutage:
 
 def stays_as_suspect(standing: Standing) -> bool:
     """Whether a request waits for its trial here. On another server it would begin with a clean record."""
-    return standing.is_tried or standing is Standing.ACCUSED
+    return standing not in (Standing.FREE, Standing.PACED)
 
 
 def as_told_to_routers(failure: Failure) -> Failure:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_sizes import BatchRules
-from sglang_kevlar.core.causes import Suspicion, Symptom
+from sglang_kevlar.core.causes import STALL_SYMPTOMS, Suspicion, Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.hang_report import HangReport
@@ -259,8 +259,7 @@ class GroupLifecycle:
     @property
     def is_stalled(self) -> bool:
         """Whether it has shown no progress for far longer than usual, as on a hung GPU (`core.stall`)."""
-        is_reported = Symptom.STALLED in self.watch.symptoms or Symptom.STALLED_OUTSIDE_PASS in self.watch.symptoms
-        return is_reported or self.watch.stall is not None
+        return self.watch.stall is not None or not STALL_SYMPTOMS.isdisjoint(self.watch.symptoms)
 
     @property
     def is_exiting(self) -> bool:

@@ -18,8 +18,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from sglang_kevlar.core.evidence import Strike
-from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.evidence import Strike, Verdict
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.marks import Mark, Marks
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
 from sglang_kevlar.core.settings import FailoverSettings
@@ -404,7 +404,10 @@ class Journal:
         """Why a request that has just lost its group cannot run again; None if it can."""
         rid = entry.rid
         if self.attempts_left(entry) < 0:
-            return Failure(500, f"request {rid}: moved {self._args.max_redirects} times, the limit", "redirect_limit")
+            moved = f"request {rid}: moved {self._args.max_redirects} times, the limit"
+            if any(strike.incident.verdict is Verdict.REPLICA for strike in entry.strikes):
+                return Failure(503, f"{moved}, on a faulty replica: try another server", "no_group", RETRY_AFTER_S)
+            return Failure(500, moved, "redirect_limit")
         if self.is_migratable(entry):
             return None
         if entry.bound_to is not None:

@@ -10,6 +10,8 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from sglang_kevlar.core.evidence import Site
+
 #: Work has stalled after this multiple of its expected time, and no sooner than after `MIN_STALL_S`.
 STALL_FACTOR = 5.0
 MIN_STALL_S = 3.0
@@ -38,6 +40,8 @@ class Stall(NamedTuple):
     intake_since: float = math.inf
     #: A request without output that was sent before this is past its prefill.
     prefilled_before: float = -math.inf
+    #: the process that has stalled first
+    site: Site = "rank"
 
 
 class QuietTime:

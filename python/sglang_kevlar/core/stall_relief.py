@@ -155,6 +155,8 @@ def _has_capacity(load: GroupLoad, request: InFlight) -> bool:
 def _reported_stall(lifecycle: GroupLifecycle, now: float) -> Stall:
     """Another host says that its group has stalled, but not since when. A lender does not say where either."""
     since = now - MIN_STALL_S
+    if Symptom.DETOKENIZER_STALLED in lifecycle.watch.symptoms:
+        return Stall(since, since, site="detokenizer")
     if Symptom.STALLED_OUTSIDE_PASS in lifecycle.watch.symptoms or lifecycle.known.is_borrowed:
         return Stall(since, since, intake_since=since - LONG_STALL_S)
     return Stall(since, since)

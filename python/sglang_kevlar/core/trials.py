@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from sglang_kevlar.core.blame import Judge, Standing
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.in_flight import InFlight
 
 logger = logging.getLogger(__name__)
@@ -97,6 +98,12 @@ class SuspectTrials:
         """That of a held request."""
         return self._held[rid][1] if rid in self._held else Standing.FREE
 
+    def needs_canary(self, request: InFlight) -> bool:
+        return self._judge.needs_canary(request)
+
+    def awaits_canary(self, request: InFlight, lifecycle: GroupLifecycle) -> bool:
+        return self._judge.awaits_canary(request, lifecycle)
+
     def hold(self, request: InFlight) -> None:
         """The request is about to be held, or is held and has inherited strikes."""
         request.tried_until = -math.inf
@@ -134,7 +141,7 @@ class SuspectTrials:
             return (paced is None or paced.attempt is None or paced.had_token) and streams_have_resumed()
         if standing.is_tried:
             return self._trial is None and self.lock.acquire()
-        return standing is Standing.FREE
+        return standing in (Standing.FREE, Standing.NEEDS_SECOND_OPINION)
 
     def begin(self, request: InFlight) -> None:
         """A held request is about to be dispatched."""

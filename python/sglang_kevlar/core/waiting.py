@@ -13,6 +13,7 @@ from sglang_kevlar.core.blame import Standing
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.eligibility import Eligibility
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.reservations import Reservations
@@ -37,7 +38,7 @@ class WaitReason(StrEnum):
     WEIGHTS = "weights"
     #: No serving group supports its context.
     CONTEXT = "context"
-    #: It is a suspect, and other suspects or streams go first.
+    #: It is a suspect, and other suspects, streams or a canary go first. Or it waits for a sibling to try it.
     SUSPECT = "suspect"
     #: It is a suspect whose trial would risk the only serving group, or prove nothing on those that serve.
     LAST_REPLICA = "last_replica"
@@ -120,7 +121,8 @@ class WaitingRequests:
         holders = self._eligibility.adapter_holders(request)
         weights = entry.weights, request.needed_weights, request.constraint, "outdated_weights" in entry.marks
         may_start_again = bool(entry.delivered) and request.may_start_again
-        return weights, may_start_again, size_class, lenders, holders, self._trials.standing(rid)
+        suspicion = self._trials.standing(rid), self._trials.needs_canary(request)
+        return weights, may_start_again, size_class, lenders, holders, suspicion
 
     # ---- which request may go ------------------------------------------------------------------------------------
 
@@ -179,16 +181,27 @@ class WaitingRequests:
             return WaitReason.TRIAL
         if self._trials.standing(rid).is_tried and self._awaits_restart(request):
             return WaitReason.LAST_REPLICA
+        if self.awaited_canaries(request):
+            return WaitReason.SUSPECT
         if not self._trials.may_dispatch(rid, clock.monotonic(), streams_have_resumed):
             return WaitReason.SUSPECT
         if self.admitting(request) == []:
             return WaitReason.RESERVED
         return None
 
+    def awaited_canaries(self, request: InFlight) -> list[GroupLifecycle]:
+        """Those of a held request's groups on which a canary has to run first."""
+        if not request.entry.strikes:
+            return []
+        lifecycles = (load.lifecycle for load in self._eligibility.candidates(request).values())
+        return [each for each in lifecycles if self._trials.awaits_canary(request, each)]
+
     def _why_not_served(self, request: InFlight) -> WaitReason:
         router = self._groups.router
         if not router.any_serves():
             return WaitReason.NO_REPLICA
+        if self._eligibility.needs_second_opinion(request):
+            return WaitReason.SUSPECT
         has_name = router.any_serves(self._eligibility.weights_for(request.entry))
         is_unmatched = self._eligibility.lacks_weights(request) or self._eligibility.lacks_version(request)
         has_weights = has_name and not is_unmatched

@@ -16,6 +16,7 @@ from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.server import kubelet_probes, middleware
 from sglang_kevlar.server.admin_routes import status_response
+from sglang_kevlar.server.canary import CanarySender
 from sglang_kevlar.server.outcome import RequestOutcome, outcome_of
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin
 from sglang_kevlar.server.probe_paths import FRONTEND_READY
@@ -81,7 +82,7 @@ class FleetPlugin(OutagePlugin):
 
     def attach(self, frontend: Frontend) -> None:
         super().attach(frontend)
-        frontend.failover.hooks.append(_GiveBack(frontend.failover, self._watch.outage))
+        frontend.failover.hooks += [_GiveBack(frontend.failover, self._watch.outage), CanarySender(frontend.failover)]
         if "KUBERNETES_SERVICE_HOST" in os.environ:
             frontend.failover.hooks.append(_ProbeAdvice(self._probes, self._watch.outage))
         if self._args.early_keep_alive:

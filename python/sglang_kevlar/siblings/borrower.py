@@ -193,8 +193,8 @@ class Borrower(Borrowing, RequestHooks):
     def _open_incidents(self, request: InFlight) -> list[Incident]:
         """The unexplained failures and stalls of lenders under this request."""
         siblings = self._source.table.groups
-        incidents = (strike.incident for strike in request.entry.strikes if strike.run_s >= 0)
-        return [each for each in incidents if each.group in siblings and each.verdict is Verdict.OPEN]
+        incidents = (strike.incident for strike in request.entry.strikes if strike.run_s >= 0 and strike.is_open)
+        return [each for each in incidents if each.group in siblings]
 
     def queue_key(self, request: InFlight) -> Hashable:
         """A request that fits no sibling must not hold up the smaller ones."""
@@ -206,6 +206,10 @@ class Borrower(Borrowing, RequestHooks):
     def may_lend_new_requests(self) -> bool:
         has_lender = any(not sibling.offer.is_stalled for sibling in self._usable())
         return has_lender and not self._refusal() and not self._may_repeat_crash(prompt_tokens=1)
+
+    def may_give_second_opinion(self, request: InFlight) -> bool:
+        has_lender = any(not sibling.offer.is_stalled for sibling in self._usable())
+        return has_lender and not self._refusal() and not self.stays_home(request)
 
     def kv_holder(self, own: Channel) -> Channel | None:
         return self._kv_holder(own)
@@ -388,6 +392,8 @@ class Borrower(Borrowing, RequestHooks):
 
     def _may_go_home(self, request: InFlight, own: Sequence[GroupLoad]) -> bool:
         """One without a token stays: it may be about to crash the lender, and would leave without a strike."""
+        if any(strike.incident.verdict is Verdict.REPLICA for strike in request.entry.strikes):
+            return False  # it would crash that replica again
         eligibility = self._dispatcher.eligibility
         is_proven = request.entry.had_token and self._judge.standing(request) is Standing.FREE
         loses_nothing = request.migrates_without_loss and eligibility.may_migrate(request)

@@ -11,7 +11,6 @@ from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, BatchS
 
 from sglang_kevlar.cluster import batches, wire
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.finish_reasons import is_poison
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.in_flight import InFlight
@@ -103,11 +102,9 @@ class LentOutputs(RequestHooks):
             self._lender.hand_back(request, message or "its scheduler has aborted it")
             return
         _send(loan, AbortReq(rid=loan.rid, finished_reason={**reason, "message": message}))
-        failure = Failure(500, str(reason.get("message", "")), "poison")
-        conviction = self._dispatcher.judge.on_identified(request, failure) if is_poison(reason) else None
+        if is_poison(reason):  # the verdict is its borrower's, because this replica may be the cause
+            self._dispatcher.judge.on_poison_elsewhere([(request.attempt.group, request.attempt.epoch)])
         self._lender.end(request)
-        if conviction is not None:
-            self._dispatcher.convict(conviction)
 
 
 def _part_of(batch: Any, loans: Mapping[int, Loan]) -> Any:

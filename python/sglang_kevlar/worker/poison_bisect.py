@@ -5,6 +5,8 @@ groups. If one of them is the cause, the next group would crash as well. So befo
 suspects and bisects them; their outputs are discarded. A request is the poison if it raises an exception again when it
 runs alone, and a harmless request passes afterwards. If memory has run out and every request passes in a smaller batch,
 the cause is the load.
+
+A faulty replica can give the same result, so the frontend of a fleet's server asks for further proof (`core.blame`).
 """
 
 from __future__ import annotations
@@ -19,13 +21,11 @@ from http import HTTPStatus
 from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
 import numpy as np
 import torch
 from sglang.srt.managers.io_struct import AbortReq, TokenizedGenerateReqInput
 from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
 from sglang.srt.runtime_context import get_parallel
-from sglang.srt.sampling.sampling_params import SamplingParams
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
@@ -38,6 +38,7 @@ from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.batch_limiter import batch_rules
 from sglang_kevlar.worker.collectives import min_over_ranks
 from sglang_kevlar.worker.messages import as_resumed
+from sglang_kevlar.worker.synthetic import request_like
 from sglang_kevlar.worker.trace import Trace
 
 if TYPE_CHECKING:
@@ -339,21 +340,4 @@ def _with_own_images(message: Any) -> Any:
 
 def harmless(message: Any) -> Any:
     """A minimal request of the same type, which uses no special feature."""
-    made = synthetic_request(type(message), f"harmless {message.rid}", array("q", [1, 1]))
-    made.time_stats = message.time_stats
-    if not isinstance(message, TokenizedGenerateReqInput):
-        made.sampling_params = message.sampling_params
-    return made
-
-
-def synthetic_request(kind: type[Any], rid: str, prompt: array[int]) -> Any:
-    """A minimal request. ``kind``: the message type, for generation or for an embedding."""
-    fields: dict[str, Any] = {field.name: None for field in msgspec.structs.fields(kind) if field.required}
-    fields |= {"rid": rid, "input_ids": prompt}
-    if not issubclass(kind, TokenizedGenerateReqInput):
-        return kind(**fields)
-    sampling = SamplingParams(max_new_tokens=_TRIAL_TOKENS, top_p=0.9, ignore_eos=True)
-    sampling.normalize(None)
-    fields |= {"sampling_params": sampling, "stream": True}
-    fields |= {"return_logprob": False, "logprob_start_len": -1, "top_logprobs_num": 0}
-    return kind(**fields)
+    return request_like(message, f"harmless {message.rid}", array("q", [1, 1]))

@@ -23,8 +23,9 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.worker.collectives import gather_from_ranks
 from sglang_kevlar.worker.interfaces import Check, CheckSteps
-from sglang_kevlar.worker.poison_bisect import nothing_sent, synthetic_request
+from sglang_kevlar.worker.poison_bisect import nothing_sent
 from sglang_kevlar.worker.switches import RankSwitches
+from sglang_kevlar.worker.synthetic import synthetic_request
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req

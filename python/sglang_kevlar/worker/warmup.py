@@ -24,8 +24,8 @@ from sglang_kevlar.worker.poison_bisect import (
     TrialOverError,
     forget_requests,
     outputs_discarded,
-    synthetic_request,
 )
+from sglang_kevlar.worker.synthetic import synthetic_request
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler

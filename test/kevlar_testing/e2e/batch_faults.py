@@ -20,6 +20,8 @@ OUT_OF_MEMORY = "CUDA out of memory. Tried to allocate 2.00 GiB."
 ILLEGAL_ACCESS = "CUDA error: an illegal memory access was encountered"
 #: in place of an error: the pass never ends
 HANG = "hang"
+#: in place of an error: an exception that leaves the rank usable, so that a bisection can reproduce it
+RAISE = "raise"
 
 
 class BatchFaults:
@@ -111,6 +113,8 @@ def install() -> None:
                 time.sleep(10**6)
             if fault["error"] == OUT_OF_MEMORY:
                 raise torch.OutOfMemoryError(OUT_OF_MEMORY)
+            if fault["error"] == RAISE:
+                raise RuntimeError("a fault that was put in on purpose")
             has_lost_context = True  # as with CUDA, every later pass fails too
             raise RuntimeError(ILLEGAL_ACCESS)
         if batch.forward_mode.is_extend():

@@ -276,7 +276,8 @@ class Fleet:
         request.loans += 1
         self.check(request.loans <= MAX_LOANS * request.copies, "a request circles")
         has_failed = not borrower.is_healthy or self.loop.now - borrower.unhealthy_at < REACTION_S
-        self.check(has_failed, "a pod borrows while its replica is healthy")
+        needs_second_opinion = borrower in request.victims
+        self.check(has_failed or needs_second_opinion, "a pod borrows while its replica is healthy")
         self.check(not borrower.manager.is_pause, "a paused pod borrows")
 
     def on_poisoned(self, pod: Pod, request: ClientRequest, was_lent: bool) -> None:

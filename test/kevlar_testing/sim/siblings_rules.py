@@ -266,7 +266,7 @@ async def suspect_needs_a_trial(fleet: Fleet) -> None:
     home, other = await _start(fleet, 2)
     poison = await _crash_twice_alone(fleet, home, other)
     await fleet.until(lambda: poison.error, "the poison request is refused")
-    assert {*poison.victims} == {home}, "a suspect of two crashes is lent"
+    assert {*poison.victims[:-1]} == {home}, "a suspect of two crashes is lent before its trials"
 
 
 async def lender_tries_a_suspect(fleet: Fleet) -> None:

@@ -104,6 +104,19 @@ def test_a_request_that_another_host_may_be_taking_in_stays(symptom: Symptom, af
     play(script)
 
 
+def test_a_request_without_a_token_leaves_another_host_whose_detokenizer_has_stalled() -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit()
+        w.actor.groups.channels[0].put(StartedReqOutput(rid=w.wire(), recomputed_tokens=0))
+        await w.ready(1)
+        await asyncio.sleep(3)
+        w.suspect(0, Symptom.DETOKENIZER_STALLED.of("detokenizer"))
+        assert await leaves_after_s(w) <= 4
+
+    play(script)
+
+
 @pytest.mark.parametrize("has_resumed", [False, True])
 def test_a_stream_returns_at_the_recovery_unless_it_has_resumed(has_resumed: bool) -> None:
     async def script(w: World) -> None:

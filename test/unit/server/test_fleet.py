@@ -11,12 +11,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from kevlar_testing.fakes.actor_world import World, play
+from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.asgi_exchange import Exchange
 from kevlar_testing.fakes.suspects import advance, crash
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.fleet import GIVEN_BACK, NO_REPLICA_FIELD, ROUTER_HEADER
 from sglang_kevlar.server.admin_routes import status_response
+from sglang_kevlar.server.canary import CanarySender
 from sglang_kevlar.server.early_keep_alive import EarlyKeepAlive
 from sglang_kevlar.server.fleet import PROBES_KNOWN_AFTER_S, SIBLING_WAIT_S, FleetPlugin, OutagePlugin
 from sglang_kevlar.server.limits import Limits
@@ -39,6 +40,12 @@ class Pod(World):
         app = SimpleNamespace(build_middleware_stack=lambda: EarlyKeepAlive(inner, args))
         self.plugin.wrap_app(app)
         self.app = app.build_middleware_stack()
+
+    async def ready(self, *groups: int, **how: Any) -> None:
+        """Its canaries pass."""
+        await super().ready(*groups, **how)
+        for rid in [*self.actor.hook(CanarySender)._sent] if isinstance(self.plugin, FleetPlugin) else ():
+            await self.output(0, (rid, [7], "x", LENGTH))
 
     async def _endpoint(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["method"] == "GET":

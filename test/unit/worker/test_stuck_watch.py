@@ -17,7 +17,7 @@ torchvision_shim.install()
 
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput  # noqa: E402
 
-from sglang_kevlar.worker import poison_bisect, stuck_watch  # noqa: E402
+from sglang_kevlar.worker import poison_bisect, stuck_watch, synthetic  # noqa: E402
 from sglang_kevlar.worker.stuck_watch import StuckReq, StuckWatch  # noqa: E402
 
 HANG_TIMEOUT_S = 30.0
@@ -28,7 +28,7 @@ def verdict(
 ) -> tuple[float, str] | None:
     """When a request that waits for three minutes gets its scheduler declared stuck, and why."""
     monkeypatch.setattr(stuck_watch.scheduler_api, "find_leak", lambda _: leak)
-    message = poison_bisect.synthetic_request(TokenizedGenerateReqInput, "a", array("q", [1]))
+    message = synthetic.synthetic_request(TokenizedGenerateReqInput, "a", array("q", [1]))
     scheduler = SimpleNamespace(
         forward_ct=0,
         waiting_queue=[SimpleNamespace(rid="a", kevlar_message=message)],

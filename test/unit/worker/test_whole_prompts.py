@@ -12,7 +12,8 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.upstream import state
 from sglang_kevlar.worker.messages import as_resumed
-from sglang_kevlar.worker.poison_bisect import for_replay, synthetic_request
+from sglang_kevlar.worker.poison_bisect import for_replay
+from sglang_kevlar.worker.synthetic import synthetic_request
 from sglang_kevlar.worker.whole_prompts import SplitRules
 
 QWEN, GEMMA = "Qwen3_5ForConditionalGeneration", "Gemma4ForConditionalGeneration"

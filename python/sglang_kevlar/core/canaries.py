@@ -1,0 +1,57 @@
+"""The canaries of a server: requests of its own making, which show whether a replica can run anything at all.
+
+A replica with a bad GPU fails under any request, and so looks like the victim of poison. So a canary runs on a replica
+before a suspect whose next failure could convict it (`core.blame`). `server.canary` sends it.
+
+A canary is of the suspect's type, and as long as the suspect, but no longer than a request that has run well on this
+server. Many poison requests crash by their length alone. A canary of that length would crash too and acquit them, and
+the router would take them to every server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from sglang_kevlar.core.evidence import EpochId
+from sglang_kevlar.core.in_flight import InFlight
+
+#: the limits of a canary's prompt; suspects wait for its prefill
+MIN_PROMPT_TOKENS, MAX_PROMPT_TOKENS = 2, 4096
+OUTPUT_TOKENS = 4
+
+
+class Canary(NamedTuple):
+    #: those that wait for it
+    suspects: Sequence[InFlight]
+    sent_at: float
+
+
+class Canaries:
+    def __init__(self) -> None:
+        #: at most one in each epoch
+        self.running: dict[EpochId, Canary] = {}
+        #: by group: the epoch of the last canary that has passed, and when that was sent
+        self._passed: dict[int, tuple[int, float]] = {}
+        #: by their bit length: prompt lengths that are known to be harmless
+        self._harmless_tokens: dict[int, int] = {}
+
+    def on_success(self, request: InFlight) -> None:
+        entry = request.entry
+        tokens = min(entry.prompt_tokens - entry.cached_tokens, entry.context_tokens - OUTPUT_TOKENS, MAX_PROMPT_TOKENS)
+        if tokens > MIN_PROMPT_TOKENS:
+            self._harmless_tokens[tokens.bit_length()] = tokens
+
+    def prompt_tokens(self, suspects: Sequence[InFlight]) -> int:
+        longest = max(request.entry.context_tokens for request in suspects)
+        return max((each for each in self._harmless_tokens.values() if each <= longest), default=MIN_PROMPT_TOKENS)
+
+    def on_passed(self, epoch_id: EpochId) -> None:
+        group, epoch = epoch_id
+        self._passed[group] = epoch, self.running.pop(epoch_id).sent_at
+
+    def has_passed(self, epoch_id: EpochId, since: float) -> bool:
+        """Whether a canary that was sent at ``since`` or later has run well in this epoch."""
+        group, epoch = epoch_id
+        passed_in, sent_at = self._passed.get(group, (None, since))
+        return passed_in == epoch and sent_at >= since
