@@ -151,7 +151,8 @@ class Dialler:
             neighbours.on_own(address)
         except Exception as error:
             disconnect = _disconnect_after(error, was_established=False)
-            neighbours.on_rejected(address, disconnect.reason, clock.monotonic(), disconnect.is_mismatch)
+            if address not in neighbours.locations:  # otherwise a link has formed meanwhile, which is no less good
+                neighbours.on_rejected(address, disconnect.reason, clock.monotonic(), disconnect.is_mismatch)
         finally:
             self._surveyed.discard(address)
 
