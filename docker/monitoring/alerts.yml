@@ -28,7 +28,7 @@ groups:
           description: A group fails to restart, or is drained. /kevlar/status names the group and the cause.
 
       - alert: KevlarGroupsKeepDying
-        expr: sum by (instance, group) (increase(sglang_kevlar_failovers_total{cause!="operator"}[15m])) > 3
+        expr: sum by (instance, group) (increase(sglang_kevlar_failovers_total{cause!~"operator|left"}[15m])) > 3
         labels: {severity: warning}
         annotations:
           summary: "Worker group {{ $labels.group }} of {{ $labels.instance }} failed over {{ $value | humanize }} times in 15 minutes"
