@@ -12,7 +12,7 @@ from sglang.srt.managers.io_struct import AbortReq, TokenizedGenerateReqInput
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.canaries import OUTPUT_TOKENS, Canaries, Canary
 from sglang_kevlar.core.finish_reasons import is_poison
-from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.worker.synthetic import request_like
@@ -92,4 +92,7 @@ class CanarySender(RequestHooks):
         logger.info("A canary of %d tokens runs on %s, before any suspect does.", len(prompt), channel.lifecycle)
         self._sent[rid] = _Sent(channel, channel.received)
         self._canaries.running[channel.group, channel.epoch] = Canary(suspects, clock.monotonic())
-        self._groups.send(channel, message)
+        try:
+            self._groups.send(channel, message)
+        except CannotSendError:  # nor can its suspect be sent, whose client learns why
+            self._pass(rid)

@@ -186,6 +186,25 @@ def test_worker_that_shuts_down_gets_no_new_requests(tmp_path) -> None:
     play(script, tmp_path)
 
 
+def test_a_request_that_leaves_a_hung_worker_for_one_that_ends_its_shutdown_is_no_poison(tmp_path) -> None:
+    async def script(world: ExternalWorkerWorld, servers) -> None:
+        await world.serving(2)
+        hung, ending = servers
+        hung.hangs = ending.ends = ending.hangs = True  # SGLang stops its scheduler before its HTTP server
+        await world.serving(1)
+        client = world.ask("r", [1, 2], 5)
+        entry = world.actor.journal.get("r")
+        for group, server in enumerate(servers):
+            await world.until(lambda: entry.started and entry.attempt and entry.attempt.group == group)  # noqa: B023
+            await server.die()
+        await world.until(lambda: len(entry.strikes) == 2)
+        await hung.start()
+        await world.until(client.ended.is_set)
+        assert right(client, 5)
+
+    play(script, tmp_path)
+
+
 def test_long_prefill_is_not_a_hang(tmp_path) -> None:
     async def script(world: ExternalWorkerWorld, servers) -> None:
         await world.serving(1)

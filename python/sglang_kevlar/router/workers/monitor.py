@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -139,6 +140,8 @@ class WorkerMonitor:
         self._stalls = StallWatch(facts.info.get("chunked_prefill_size") or 0, clock.monotonic())
         #: Whether ``/ready`` last said no, as it does from the first moment of a pause.
         self._says_unready = False
+        #: Monotonic time since which ``/ready`` has said so without a break.
+        self._unready_since = math.inf
         #: `_may_be_silent` at the last poll
         self._is_excused = False
         #: The router's own trouble at the last poll; empty if it had none.
@@ -349,6 +352,8 @@ class WorkerMonitor:
                 continue
             if status == 429:
                 continue
+            if not self._says_unready:
+                self._unready_since = clock.monotonic()
             self._says_unready = status == 503
             self.lacks_replica = lost_for_s is not None
             self._note_pause()
@@ -362,6 +367,13 @@ class WorkerMonitor:
             elif self._another_serves() and not await self._keeps_requests(self.unready):
                 return Loss("report", self.unready, clock.monotonic() - lost_for_s)
             self._on_suspicion(self.unready)
+
+    def with_onset(self, loss: Loss) -> Loss:
+        """A request that came after the worker had become unready, as in a shutdown, has not caused its loss."""
+        certain_since = loss.since if loss.certain_since is None else loss.certain_since
+        if not self._says_unready or self._unready_since >= certain_since:
+            return loss
+        return msgspec.structs.replace(loss, certain_since=self._unready_since)
 
     def _note_pause(self) -> None:
         """It takes seconds to confirm a pause, and much less to find another reason why a worker is unready."""

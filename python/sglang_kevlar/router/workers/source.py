@@ -345,7 +345,8 @@ class ExternalWorkers(GroupSource):
                     watches, timeout=EPOCH_CHECK_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED
                 )
                 for watch in done:
-                    self.act(self.table.ends(g, lifecycle.epoch, watch.result(), clock.monotonic()))
+                    loss = monitor.with_onset(watch.result())
+                    self.act(self.table.ends(g, lifecycle.epoch, loss, clock.monotonic()))
         finally:
             for task in (*watches, *subscriptions):
                 task.cancel()
