@@ -12,6 +12,7 @@ import pytest
 from kevlar_testing.sim import siblings_fleet
 from kevlar_testing.sim import siblings_rules as rules
 from kevlar_testing.sim import siblings_scenarios as scenarios
+from kevlar_testing.sim.controllers_replica import Poison
 from kevlar_testing.sim.siblings_fleet import NO_RETRIES, SMG, ClientRequest, Fleet, Router, play_fleet
 from kevlar_testing.sim.siblings_pod import Pod
 from kevlar_testing.sim.stall_world import TOKEN_S
@@ -46,6 +47,7 @@ SCENARIOS = {
     scenarios.pauses: (4, 0, NO_RETRIES),
     scenarios.lost_lenders: (5, 1, SMG),
     scenarios.long_loans: (4, 0, SMG),
+    scenarios.faulty_pods: (4, 1, SMG),
 }
 #: How much longer than without siblings a lender's clients may wait. Loans do not yield to them at once.
 LENDERS_DELAY_S = lender.YIELD_AFTER_S + 1
@@ -151,6 +153,11 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
         rules.long_loans_fill_a_lender,
         (Lender, "_lacks_home", returning(True)),
         "beside an idle borrower",
+    ),
+    "not to a faulty replica": (
+        rules.loan_has_crashed_its_faulty_replica,
+        (Borrower, "_may_go_home", returning(True)),
+        "the replica that fails on it",
     ),
     "loans yield places": (rules.lender_needs_what_it_has_lent, NO_SHORTAGE, "waits for loans"),
     "loans yield KV": (partial(rules.lender_needs_what_it_has_lent, lacks_kv=True), NO_SHORTAGE, "waits for loans"),
@@ -279,6 +286,21 @@ def test_a_broken_rule_is_caught(rule: str, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(*variant)
     with pytest.raises(AssertionError, match=violation):
         play_rule(rule)
+
+
+@pytest.mark.parametrize(("router", "pods"), [(NO_RETRIES, 1), (SMG, SMG.tries)], ids=["no retries", "smg"])
+def test_lent_poison_that_ends_whole_containers_spares_its_borrower(router: Router, pods: int) -> None:
+    """Each of the router's tries takes one pod down, as it does at any healthy pod without siblings."""
+
+    async def scenario(fleet: Fleet) -> None:
+        borrower, *_ = await fleet.start(8)
+        fleet.containers_die_whole = True
+        borrower.kill_rank()
+        poison = fleet.send_poison(Poison("aborts", None), borrower)
+        await fleet.until(lambda: poison.error, "the router gives up")
+        assert len(poison.victims) <= pods and borrower not in poison.victims
+
+    play_fleet(scenario, router=router)
 
 
 # ---- stalls

@@ -374,37 +374,29 @@ class Borrower(Borrowing, RequestHooks):
             async with self._failover.lock:
                 self._leave_stalled_siblings()
                 self._return_to_drained_replica()
-        if not is_borrowing and any(sibling.offer.has_backlog for sibling in self._lenders_in_use()):
-            async with self._failover.lock:
-                self._leave_backlogged_siblings()
-
-    def _lenders_in_use(self) -> list[Sibling]:
-        return [each for each in self._source.table.groups.values() if each.lends and self._has_requests(each)]
-
-    def _leave_backlogged_siblings(self) -> None:
-        """The requests go home even if they must queue there, as they would have without siblings."""
-        healthy = [load for load in self._groups.router.groups.values() if not load.lifecycle.suspicions]
-        for sibling in self._lenders_in_use():
-            if sibling.offer.has_backlog and _makes_progress(sibling):
-                requests = self._dispatcher.requests_on(sibling.id, sibling.epoch)
-                going = [each for each in requests if self._may_go_home(each, healthy)]
-                self._take_back(going, sibling)
-
-    def _may_go_home(self, request: InFlight, own: Sequence[GroupLoad]) -> bool:
-        """One without a token stays: it may be about to crash the lender, and would leave without a strike."""
-        if any(strike.incident.verdict is Verdict.REPLICA for strike in request.entry.strikes):
-            return False  # it would crash that replica again
-        eligibility = self._dispatcher.eligibility
-        is_proven = request.entry.had_token and self._judge.standing(request) is Standing.FREE
-        loses_nothing = request.migrates_without_loss and eligibility.may_migrate(request)
-        return is_proven and loses_nothing and bool(eligibility.able_to_take(request, own))
 
     def _send_need(self) -> None:
-        need = Need(self._groups.is_borrowing(), self._has_waiting_streams, self._batch_limit.requests)
+        is_borrowing = self._groups.is_borrowing()
         for sibling in self._source.table.groups.values():
+            may_go_home = frozenset(() if is_borrowing else self._wire_rids_with_home(sibling))
+            need = Need(is_borrowing, self._has_waiting_streams, self._batch_limit.requests, may_go_home)
             if sibling.link is not None and sibling.is_connected and sibling.need != need:
                 sibling.need = need
                 sibling.link.send(need)
+
+    def _wire_rids_with_home(self, sibling: Sibling) -> list[str]:
+        """Of the requests on a sibling that an own replica would take, even if they must queue there."""
+        if not sibling.lends or not self._has_requests(sibling):
+            return []
+        healthy = [load for load in self._groups.router.groups.values() if not load.lifecycle.suspicions]
+        requests = self._dispatcher.requests_on(sibling.id, sibling.epoch)
+        return [each.attempt.wire_rid for each in requests if self._may_go_home(each, healthy)]
+
+    def _may_go_home(self, request: InFlight, own: Sequence[GroupLoad]) -> bool:
+        if any(strike.incident.verdict is Verdict.REPLICA for strike in request.entry.strikes):
+            return False  # it would crash that replica again
+        is_suspect = self._judge.standing(request) is not Standing.FREE
+        return not is_suspect and bool(self._dispatcher.eligibility.able_to_take(request, own))
 
     def _any_stream_waits(self) -> bool:
         heads = (self._dispatcher.in_flight[held.rid] for held, _ in self._dispatcher.waiting.queue.heads())

@@ -234,7 +234,8 @@ class Lender(RequestHooks):
             yield request
 
     def _lacks_home(self, request: InFlight) -> bool:
-        return self._loans[request].client.need.is_borrowing
+        loan = self._loans[request]
+        return loan.rid not in loan.client.need.may_go_home
 
     def _shortage(self, channel: Channel) -> tuple[int, int]:
         """The places and the tokens of KV that overdue own requests lack. Behind a long prefill they lack neither."""

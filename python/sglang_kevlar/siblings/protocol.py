@@ -91,6 +91,8 @@ class Need(msgspec.Struct, frozen=True, tag="need"):
     has_waiting_streams: bool = False
     #: after a crash from load: how many requests a replica may run with the borrower's; 0 for no limit
     max_requests: int = 0
+    #: the requests on this lender that the borrower's own replica would take now
+    may_go_home: frozenset[WireId] = frozenset()
 
 
 class Request(msgspec.Struct, frozen=True, tag="request"):
@@ -150,8 +152,6 @@ class Offer(msgspec.Struct, frozen=True, tag="offer"):
     quiet_s: Count = 0
     #: whether the replica's stores take KV
     takes_kv: bool = False
-    #: whether requests wait for the replica, so that a borrower with a healthy one must take its requests home
-    has_backlog: bool = False
 
 
 class Failure(msgspec.Struct, frozen=True):

@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import Callable
 
 from kevlar_testing.sim.controllers_replica import LoadFault, Poison
+from kevlar_testing.sim.faulty_pods import break_pod
 from kevlar_testing.sim.load_scheduler import Engine
 from kevlar_testing.sim.siblings_fleet import REACTION_S, ClientRequest, Fleet
 from kevlar_testing.sim.siblings_pod import PASS_S, Pod
 from kevlar_testing.sim.siblings_replica import is_lent
 from sglang_kevlar.core.batch_sizes import BatchSize
+from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.fleet import GIVE_BACK_AFTER_S
 from sglang_kevlar.siblings.lender import YIELD_AFTER_S
 
@@ -93,6 +95,20 @@ async def long_loans_fill_a_lender(fleet: Fleet) -> None:
     await fleet.until(lambda: own.error is not None, "the lender's own request ends")
     assert own.longest_wait_s <= REACTION_S, "a lender's own request waits beside an idle borrower"
     assert len(borrower.replica.running) == len(streams)
+
+
+async def loan_has_crashed_its_faulty_replica(fleet: Fleet) -> None:
+    """Its replica is back, and its lender has a queue for a moment."""
+    faulty, lender = await _start(fleet, 2, restart_s=2)
+    break_pod(faulty, Poison("raises", 0), from_tokens=100)
+    fleet.send(stream := fleet.new_request(150, 128), faulty)
+    incident = faulty.actor.dispatcher.judge.incident(0, faulty.known[0].epoch)
+    await fleet.until(lambda: incident.verdict is Verdict.REPLICA, "the lender clears the request")
+    assert faulty.is_ready and fleet.loans == [stream]
+    for _ in range(fleet.engine.places):
+        fleet.send(fleet.new_request(4, 32), lender)
+    await fleet.until(lambda: stream.error is not None, "the stream ends")
+    assert stream.victims == [faulty], "a loan returns to the replica that fails on it"
 
 
 async def lender_needs_what_it_has_lent(fleet: Fleet, lacks_kv: bool = False) -> None:

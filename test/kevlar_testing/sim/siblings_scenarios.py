@@ -6,10 +6,12 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import cycle
 from statistics import fmean
 from typing import NamedTuple
 
 from kevlar_testing.sim.controllers_replica import LoadFault, Poison
+from kevlar_testing.sim.faulty_pods import break_pod
 from kevlar_testing.sim.load_scheduler import Engine
 from kevlar_testing.sim.siblings_fleet import ClientRequest, Fleet, Result, Router, play_fleet
 from kevlar_testing.sim.siblings_pod import Pod
@@ -150,6 +152,16 @@ async def poison_requests(fleet: Fleet, size: int) -> None:
 
     _strike(fleet, pods, 0.06, send)
     await fleet.arrive(0.5, CALM_S + FAULTS_S + fleet.restart_s)
+
+
+async def faulty_pods(fleet: Fleet, size: int) -> None:
+    """Some pods crash on each of the longer prompts from some time on, while others are killed and so borrow."""
+    fleet.restart_s = 20.0
+    pods = await fleet.start(size)
+    faults = cycle([Poison("aborts", None), Poison("raises", 0), Poison("hangs", None), Poison("aborts", 0)])
+    _strike(fleet, pods, 0.04, lambda pod: break_pod(pod, next(faults), from_tokens=100))
+    _strike(fleet, pods, 0.1, Pod.kill_rank)
+    await fleet.arrive(0.5, CALM_S + FAULTS_S + 1.5 * fleet.restart_s)
 
 
 async def mixed_faults(fleet: Fleet, size: int) -> None:
