@@ -262,7 +262,7 @@ FAST_PATH_BUGS = {
     "buffered text dropped": (
         FastPathStream,
         "write",
-        "self._waiting.append(text)",
+        "self.waiting.append(text)",
         "pass",
         "connection got wrong text|connection lacks text",
     ),

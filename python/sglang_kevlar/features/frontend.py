@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.features import is_installed
 
@@ -81,6 +82,10 @@ def _stream_plugins(
 
     runs = ResumableStreams(plan.kevlar.stream_retention, plan.kevlar.stream_memory << 20)
     found: list[ServerPlugin] = [ResumableStreamsPlugin(runs)]
+    if plan.kevlar.siblings is not None and (key := keys.load(plan.kevlar.cluster_key_file)) is not None:
+        from sglang_kevlar.streams.carried.server_plugin import CarriedRecordsPlugin
+
+        found.append(CarriedRecordsPlugin(key.secret))
     if plan.frontends > 1:
         assert weights is not None, "the frontends of a launch share the update log"
         found.append(SharedPortPlugin(plan, paths, weights))

@@ -17,6 +17,7 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.carried_record import RECORD_HEADER
 from sglang_kevlar.server.error_formats import Framing
 from sglang_kevlar.server.keep_alive import filler_for, is_codex
 from sglang_kevlar.server.midstream_errors import StartedResponse
@@ -57,8 +58,9 @@ class EarlyKeepAlive:
         """None unless the response may be started early."""
         if not self._interval_s or scope.get("method") != "POST" or not (self._for_all or is_codex(scope["headers"])):
             return None
-        # A resumable stream needs its id among the headers, and its client can reconnect.
-        if any(name == b"idempotency-key" for name, _ in scope["headers"]):
+        # A resumable stream needs its id among the headers, and its client can reconnect. A router that asks for a
+        # record needs the headers too.
+        if any(name in (b"idempotency-key", RECORD_HEADER) for name, _ in scope["headers"]):
             return None
         return _FRAMING_OF_PATH.get(scope["path"].removeprefix(scope.get("root_path", "")))
 

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import msgspec
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.carried_record import LINE_START
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
@@ -35,6 +36,19 @@ SCOPE_KEY = "kevlar.connection"
 
 #: takes SGLang's state of a request and its number of output tokens; None without metrics
 CountTokens: TypeAlias = "Callable[[ReqState, int], None] | None"
+
+
+class CarriedLines(Protocol):
+    """The record that a stream carries (`core.carried_record`), as the fast path writes it."""
+
+    def add_text(self, entry: Entry, text: str, tokens: Sequence[int], joins_last: bool) -> bool:
+        """Record an output. ``joins_last``: it shares an event with the one before.
+
+        Returns False if the request has new state, which only an output through the endpoint can record.
+        """
+
+    def take_lines(self, now: float) -> bytes:
+        """What precedes the next event. ``now``: monotonic time."""
 
 
 def synced_state(obj: Any, states: Mapping[str, ReqState], journal: Journal) -> tuple[ReqState, Entry] | None:
@@ -105,18 +119,20 @@ class FastPathStream:
         "_task",
         "_tells_all",
         "_template",
-        "_waiting",
         "ends",
+        "record",
         "texts",
+        "waiting",
     )
 
-    def __init__(self, connection: ClientConnection, name: bytes) -> None:
+    def __init__(self, connection: ClientConnection, name: bytes, record: CarriedLines | None = None) -> None:
         """``name``: the field of an event that has its text."""
+        self.record = record
         self._connection, self._cycle = connection, connection.cycle
         self._name = b'"%b":' % name
         #: whether the endpoint writes an event for a token without text, too
         self._tells_all = name == b"text"
-        #: an HTTP chunk with one event, to be formatted with its size and its text; and its size without the text
+        #: an HTTP chunk with one event, to be formatted with its size, record and text; and its size without the two
         self._template, self._size = b"", 0
         #: SGLang's state of the request and its journal entry; None while the fast path is closed
         self.ends: tuple[ReqState, Entry] | None = None
@@ -126,7 +142,7 @@ class FastPathStream:
         self._seen = ""
         self._passed = 0
         #: backpressure: text for a slow client, at most the rest of its response, and the task that writes it
-        self._waiting: list[str] = []
+        self.waiting: list[str] = []
         self._task: asyncio.Task[None] | None = None
 
     async def watch(
@@ -158,12 +174,14 @@ class FastPathStream:
         If it has another text, middleware is holding the event back, or the stream is not text-only.
         """
         marked, event = self._name + _encode_json(text), self._connection.last
+        while event.startswith(LINE_START):
+            event = event.partition(b"\n")[2]
         if event.count(marked) != 1 or not self._connection.takes_pieces:
             return False
         before, _, after = event.partition(marked)
         before += self._name
         self._size = len(before) + len(after)
-        self._template = b"%x\r\n" + before.replace(b"%", b"%%") + b"%b" + after.replace(b"%", b"%%") + b"\r\n"
+        self._template = b"%x\r\n%b" + before.replace(b"%", b"%%") + b"%b" + after.replace(b"%", b"%%") + b"\r\n"
         return True
 
     def write(self, text: str, now: float) -> None:
@@ -171,20 +189,21 @@ class FastPathStream:
         cycle = self._cycle
         if not (text or self._tells_all):
             return
-        if self._waiting or cycle.flow.write_paused:
-            self._waiting.append(text)
+        if self.waiting or cycle.flow.write_paused:
+            self.waiting.append(text)
             if self._task is None:
                 self._task = asyncio.get_running_loop().create_task(self._write_later())
         elif not cycle.disconnected:
             json = _encode_json(text)
-            cycle.transport.write(self._template % (self._size + len(json), json))
+            lines = b"" if self.record is None else self.record.take_lines(now)
+            cycle.transport.write(self._template % (self._size + len(lines) + len(json), lines, json))
             self._connection.keep_alive.written_at = now
 
     async def _write_later(self) -> None:
-        while self._waiting:
+        while self.waiting:
             await self._cycle.flow.drain()  # until the client has read what was written, or has left
-            text = "".join(self._waiting)
-            self._waiting.clear()
+            text = "".join(self.waiting)
+            self.waiting.clear()
             self.write(text, clock.monotonic())
         self._task = None
 
@@ -232,6 +251,8 @@ class FastPathWriter:
             now = clock.monotonic()
             if now - since > STALL_MIN_S:  # `OutputProcessor` reports stalls
                 return False
+        if stream.record is not None and not stream.record.add_text(entry, text, tokens, bool(stream.waiting)):
+            return False
         self._journal.append_tokens(entry, tokens)
         stream.texts.append(text)
         stream.write(text, now)

@@ -32,7 +32,7 @@ def _noting(original: Method, name: bytes, is_text_only: Callable[[Any, Any], bo
     async def method(serving: Any, adapted: Any, request: Any, raw_request: Any) -> Any:
         outcome, connection = outcome_of(raw_request), raw_request.scope.get(SCOPE_KEY)
         if outcome is not None and outcome.kept is None and connection is not None and is_text_only(serving, request):
-            outcome.fast_path = FastPathStream(connection, name)
+            outcome.fast_path = FastPathStream(connection, name, outcome.carried)
         return await original(serving, adapted, request, raw_request)
 
     return method

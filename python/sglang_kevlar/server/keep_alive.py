@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from starlette.types import Message, Send
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.carried_record import KEEP_ALIVE_LINE, RECORD_HEADER
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.server.request_ids import RID_HEADER
 
@@ -40,6 +41,8 @@ def filler_for(start: Message, request_headers: Iterable[tuple[bytes, bytes]]) -
     content_type = headers.get(b"content-type", b"")
     if b"content-length" in headers or b"content-encoding" in headers:
         return None
+    if RECORD_HEADER in headers:
+        return KEEP_ALIVE_LINE, b"\n"
     if content_type.startswith(b"application/x-ndjson"):
         return b" ", b"\n"  # Ollama's clients parse every line as JSON, also an empty one
     if not content_type.startswith(b"text/event-stream"):

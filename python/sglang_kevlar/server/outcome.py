@@ -7,14 +7,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.fleet import as_told_to_routers
 from sglang_kevlar.core.marks import Marks
-
-if TYPE_CHECKING:
-    from sglang_kevlar.server.fast_path import FastPathStream
+from sglang_kevlar.server.fast_path import CarriedLines, FastPathStream
 
 #: key of the `RequestOutcome` in the ASGI scope
 SCOPE_KEY = "kevlar"
@@ -45,6 +43,10 @@ class StreamProgress(Protocol):
 
     def watch(self, outputs: AsyncGenerator[Any]) -> AsyncGenerator[Any]:
         """Wrap the outputs of a generate call, to record each before the endpoint gets it."""
+
+
+class CarriedProgress(StreamProgress, CarriedLines, Protocol):
+    """The progress of a stream that carries its record to a router (`streams.carried.record`)."""
 
 
 @dataclass(slots=True)
@@ -99,6 +101,8 @@ class RequestOutcome:
     was_held: bool = False
     #: progress of a request with an Idempotency-Key (`streams.resumable`), or None
     kept: StreamProgress | None = None
+    #: Progress of a stream that carries its record, or None. Unlike a ``kept`` one, it ends with its connection.
+    carried: CarriedProgress | None = None
     #: the fast path on which tokens bypass the endpoint, if the endpoint need not process them
     fast_path: FastPathStream | None = None
 

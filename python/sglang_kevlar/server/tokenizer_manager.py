@@ -288,8 +288,8 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         constraint = None
         for plugin in self._call_gates:
             constraint = await plugin.admit_call(request) or constraint
-        if outcome is not None and outcome.kept is not None:
-            outcome.kept.name(obj)
+        if outcome is not None and (progress := outcome.kept or outcome.carried) is not None:
+            progress.name(obj)
         call = self.calls.begins(obj.rid)
         call.constraint = constraint
         _current_call.set(call)
@@ -328,11 +328,13 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             raise
 
     def _watched(self, stream: Any, obj: Any, outcome: RequestOutcome | None, has_checks: bool) -> Any:
-        """Let a resumable stream or the fast path follow the outputs of a call."""
+        """Let a record or the fast path follow the outputs of a call."""
         if outcome is None:
             return stream
         if outcome.kept is not None:
             return outcome.kept.watch(stream)
+        if outcome.carried is not None:
+            stream = outcome.carried.watch(stream)
         if outcome.fast_path is None or has_checks or self.crash_dump_folder:
             return stream
         repeats, journal = not self.incremental_streaming_output, self.failover.journal

@@ -70,6 +70,7 @@ OPTIONAL = {
     "schema-cache": "The schemas of tools are validated again for every request",
     "large-batches": "Very large batch requests are prepared in one step, and stall other streams meanwhile",
     "siblings": "--siblings has no effect, so the server neither lends nor borrows",
+    "carried-records": "Streams carry no record, so a router resumes them as those of an unmodified SGLang server",
     "settings-reload": "After a rollout, the router needs a restart to pick up the workers' new settings",
     "audits": "KV cache and weights are not audited for silent corruption",
     "known-answer-audit": "KV cache and weights are not audited for silent corruption",

@@ -122,7 +122,7 @@ class Node:
 
         def output(word: str) -> dict[str, Any]:
             words.append(word)
-            outcome.kept.messages.append(word.encode())
+            outcome.kept.add("", 0, word.encode())
             return {"text": " ".join(words), "meta_info": {"completion_tokens": len(words)}}
 
         recorded = outcome.kept.recorded

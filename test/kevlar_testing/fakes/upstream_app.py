@@ -101,8 +101,11 @@ class StubManager:
 
 
 @contextlib.contextmanager
-def serving(manager: StubManager, runs: ResumableStreams) -> Iterator[Any]:
-    """SGLang's app with our middleware. The app is global to the process, so it is restored afterwards."""
+def serving(manager: StubManager, runs: ResumableStreams, *more_plugins: Any, templates: Any = None) -> Iterator[Any]:
+    """SGLang's app with our middleware. The app is global to the process, so it is restored afterwards.
+
+    ``templates``: SGLang's template manager, if ``manager`` is a real one.
+    """
     from sglang.srt.entrypoints import http_server
     from sglang.srt.entrypoints.anthropic.serving import AnthropicServing
     from sglang.srt.entrypoints.ollama.serving import OllamaServing
@@ -112,13 +115,14 @@ def serving(manager: StubManager, runs: ResumableStreams) -> Iterator[Any]:
     from sglang.srt.runtime_context import publish
     from sglang.srt.server_args import ServerArgs
 
-    publish(ServerArgs(model_path="none", device="cpu"), role="tokenizer")
-    templates = MagicMock(chat_template_name=None, completion_template_name=None, reasoning_config=None)
-    templates.jinja_template_content_format = "string"
+    if templates is None:
+        publish(ServerArgs(model_path="none", device="cpu"), role="tokenizer")
+        templates = MagicMock(chat_template_name=None, completion_template_name=None, reasoning_config=None)
+        templates.jinja_template_content_format = "string"
     app = http_server.app
     middlewares, routes = list(app.user_middleware), list(app.router.routes)
     plugin = ResumableStreamsPlugin(runs)
-    middleware.install(app, [plugin])
+    middleware.install(app, [plugin, *more_plugins])
     plugin.add_routes(app)
     http_server.set_global_state(SimpleNamespace(tokenizer_manager=manager, template_manager=templates))
     app.state.openai_serving_completion = OpenAIServingCompletion(manager, templates)

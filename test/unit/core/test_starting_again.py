@@ -61,7 +61,7 @@ def test_whole_response_with_an_idempotency_key_starts_again_and_peers_get_only_
         assert not w.refusals()
         await w.output(1, (w.wire(), [7], "new", {"type": "length"}))
         assert w.text["a"] == "new" and not w.aborted
-        for_peers = [messages.read(each)[0].output_strs for each in progress.messages]
+        for_peers = [messages.read(each.message)[0].output_strs for each in progress.arrived]
         assert for_peers == ([] if record is None else [["new"]])
 
     play(script)

@@ -204,7 +204,7 @@ def test_token_waits_only_for_earlier_tokens_of_its_own_request() -> None:
     entry = journal.open("r", 3, 9)
     journal.begin_attempt(entry, 0, 1)
     journal.append_tokens(entry, [1, 2])
-    stream = SimpleNamespace(ends=(None, entry), texts=[], write=lambda text, now: written.append(text))
+    stream = SimpleNamespace(ends=(None, entry), texts=[], record=None, write=lambda text, now: written.append(text))
     request = SimpleNamespace(entry=entry, waits_since=time.monotonic(), has_stop_strings=False, is_probe=False)
     line = FastPathWriter(journal, request, stream, RollingLatency(), None)
     assert not line.write(" d", [4], offset=3)  # the third token is still in flight as a message

@@ -89,7 +89,7 @@ def test_record_is_replayed_on_demand_and_the_request_then_resumes():
         assert isinstance(sent, ResumedGenerateReqInput)
         assert sent.resume.output_ids.tolist() == [5, 6, 7]
         assert sent.resume.cached_tokens == 7 and sent.resume.input_logprobs_sent
-        again = [messages.read(each) for each in e.progress.messages]
+        again = [messages.read(each.message) for each in e.progress.arrived]
         assert [list(outputs_api.tokens(each, 0)) for each, _ in again] == [[5], [6], [7]], "recorded here again"
         # The detokenizer sends its text from the start.
         await w.output(0, (w.wire(), [8], "xyz!", LENGTH))
@@ -278,7 +278,7 @@ def test_batch_is_not_recorded_and_restarts_entirely():
         for rid in ("a", "b"):
             w.submit(rid, outcome=e.outcome)
         await w.output(0, (w.wire("a"), [1], "x", None), (w.wire("b"), [2], "y", LENGTH))
-        assert tokens_of(w) == [1] and tokens_of(w, "b") == [2] and not e.progress.messages
+        assert tokens_of(w) == [1] and tokens_of(w, "b") == [2] and not e.progress.arrived
         assert e.progress.unrecordable is not None and "batch" in e.progress.unrecordable
 
     play(script)
@@ -314,7 +314,7 @@ def test_unencodable_output_stops_the_recording_but_not_the_frontend():
         assert w.text["a"] == "x" and e.progress.unrecordable is not None
         assert "customized_info" in e.progress.unrecordable
         await w.output(0, (w.wire(), [2], "y", LENGTH))
-        assert w.text["a"] == "xy" and not e.progress.messages
+        assert w.text["a"] == "xy" and not e.progress.arrived
 
     play(script)
 
@@ -333,7 +333,7 @@ async def test_endpoint_receives_an_output_only_after_it_is_recorded():
 
     async def outputs() -> AsyncGenerator[Any]:
         for number in (1, 2):
-            progress.messages.append(b"m%d" % number)
+            progress.add("a", 0, b"m%d" % number)
             yield output(number)
 
     async def note(messages: list[bytes], offset: int) -> None:
@@ -346,16 +346,35 @@ async def test_endpoint_receives_an_output_only_after_it_is_recorded():
     assert order == ["recorded [b'm1'] 1", "given 1", "recorded [b'm2'] 2", "given 2"]
 
 
+@pytest.mark.parametrize("later", [str_batch(("a", [6], "y", None)), str_batch(("a", [], "", LENGTH))])
+async def test_message_that_sglang_has_not_handled_yet_is_recorded_with_the_next_output(later: Any):
+    """SGLang yields between the rows of a batch, so the endpoint may take its output after the next was journaled."""
+    record = Record()
+    progress = Progress("a", record)
+    later.completion_tokens = [1 + len(outputs_api.tokens(later, 0))]
+
+    async def outputs() -> AsyncGenerator[Any]:
+        for batch in (str_batch(("a", [5], "x", None)), later):
+            messages.write(batch, {0: progress}, {0: TakeoverState()})
+        yield output(1)
+        yield {
+            "meta_info": {"completion_tokens": later.completion_tokens[0], "finish_reason": later.finished_reasons[0]}
+        }
+
+    assert len([each async for each in progress.watch(outputs())]) == 2
+    assert [len(each) for each in record.outputs] == [1, 1]
+
+
 async def test_peers_learn_of_a_batch_before_its_first_output_is_delivered():
     record = Record()
     progress = Progress("a", record)
 
     async def outputs() -> AsyncGenerator[Any]:
         progress.count_request()
-        progress.messages.append(b"of the first")
+        progress.add("a", 0, b"of the first")
         progress.count_request()
         yield output(1)
 
     async for _ in progress.watch(outputs()):
         assert record.why_alone is not None and "batch" in record.why_alone
-    assert record.outputs == [] and progress.messages == []
+    assert record.outputs == [] and progress.arrived == []

@@ -123,7 +123,7 @@ class Speaker(StubManager):
     @staticmethod
     def _told(outcome: Any, output: Any) -> Any:
         if outcome.kept is not None:
-            outcome.kept.messages.append(pickle.dumps(output))
+            outcome.kept.add("", 0, pickle.dumps(output))
         return output
 
     def _say(self, obj: Any, index: int, text: str, tokens: list[Any], finished: bool) -> dict[str, Any]:

@@ -28,7 +28,7 @@ NOT_CARRIED = {
         SglangRequest: entry outcome call max_new_tokens priority ignores_eos is_probe has_stop_strings is_streamed
         SglangRequest: message attribution_line fast_path _blocks
         RequestOutcome: path headers has_unchecked_grammar is_unsafe submitted rids media body_bytes kept fast_path
-        RequestOutcome: end_with_client on_dispatch in_fleet is_retried_by_router
+        RequestOutcome: carried end_with_client on_dispatch in_fleet is_retried_by_router
         Call: weights constraint names tokenizes requests adapters
     """,
     "the replay of the recorded outputs and of the recorded end rebuilds it": """
@@ -104,7 +104,7 @@ def output(token: int, finished: Any = None) -> Any:
 def recorded(token: int, state: TakeoverState, finished: Any = None) -> bytes:
     progress = Progress("a")
     messages.write(output(token, finished), {0: progress}, {0: state})
-    return progress.messages.pop()
+    return progress.arrived.pop().message
 
 
 async def taken_over(w: World, *outputs: bytes) -> tuple[InFlight, Progress]:
@@ -149,12 +149,12 @@ def test_each_field_survives_two_takeovers(name: str) -> None:
         batch.rids[0] = w.wire()
         w.actor.groups.channels[0].put(batch)
         await asyncio.sleep(0.01)
-        record[:] = progress.messages
+        record[:] = [each.message for each in progress.arrived]
 
     async def successor(w: World) -> None:
         request, progress = await taken_over(w, *record)
         assert getattr(holder_of(request, name), name) == value
-        record[:] = progress.messages
+        record[:] = [each.message for each in progress.arrived]
 
     for script in (first, successor, successor):
         play(script)

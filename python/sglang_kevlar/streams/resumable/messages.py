@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
+from typing import Protocol
 
 import msgspec
 from sglang.srt.managers.io_struct import BatchStrOutput, BatchTokenIDOutput
@@ -11,7 +13,6 @@ from sglang_kevlar.cluster import wire
 from sglang_kevlar.cluster.batches import UnknownShapeError, cut
 from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.server.response_sink import BatchOutput
-from sglang_kevlar.streams.resumable.progress import Progress
 
 
 class RecordedOutput(msgspec.Struct, frozen=True, array_like=True):
@@ -20,11 +21,18 @@ class RecordedOutput(msgspec.Struct, frozen=True, array_like=True):
     state: TakeoverState
 
 
+class Recorder(Protocol):
+    #: why further outputs cannot be recorded, or None
+    unrecordable: str | None
+
+    def add(self, rid: str, position: float, message: bytes) -> None: ...
+
+
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(RecordedOutput)
 
 
-def write(batch: BatchOutput, streams: Mapping[int, Progress], states: Mapping[int, TakeoverState]) -> None:
+def write(batch: BatchOutput, streams: Mapping[int, Recorder], states: Mapping[int, TakeoverState]) -> None:
     """Record the outputs of resumable streams. ``streams`` and ``states`` are by row of ``batch``."""
     owners = [row if row in streams else None for row in range(len(batch.rids))]
     try:
@@ -35,9 +43,14 @@ def write(batch: BatchOutput, streams: Mapping[int, Progress], states: Mapping[i
         return
     for row, output in by_row.items():
         try:
-            streams[row].messages.append(encode(output, states[row]))
+            streams[row].add(batch.rids[row], position(batch, row), encode(output, states[row]))
         except wire.NotEncodableError as problem:
             streams[row].unrecordable = f"its output cannot be recorded: {problem}"
+
+
+def position(batch: BatchOutput, row: int) -> float:
+    """How many output tokens the request has with this row. Infinite for its last row, which may add none."""
+    return math.inf if batch.finished_reasons[row] is not None else batch.completion_tokens[row]
 
 
 def encode(output: BatchOutput, state: TakeoverState) -> bytes:

@@ -3,14 +3,20 @@
 An endpoint produces the same events from the same request and the same outputs. So a peer needs only those two: it runs
 the endpoint again on the recorded outputs, and gets the same events with the same ids. The tokenizer manager's outputs
 pass through `Progress.watch` on their way to the endpoint. The record holds the worker messages from which each output
-was built.
+was built. A stream that carries its record to a router has a subclass of `Progress` (`streams.carried.record`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.takeover_state import TakeoverState
+from sglang_kevlar.server.in_flight import SglangRequest
+from sglang_kevlar.streams.resumable import messages
 
 if TYPE_CHECKING:
     from sglang_kevlar.streams.peers.records import RunRecord
@@ -19,11 +25,42 @@ if TYPE_CHECKING:
 FailureValues = tuple[int, str, str, int | None]
 
 
+class ReplayError(Exception):
+    """A recorded message cannot be replayed here. The message is a clause."""
+
+
+class Arrived(NamedTuple):
+    """A worker message that is in no output yet."""
+
+    message: Any
+    #: see `messages.position`
+    position: float = 0
+
+
+def take_messages(arrived: list[Arrived], output: Any) -> list[Any]:
+    """Remove the messages from which SGLang has built ``output``, and return them.
+
+    A later message may have arrived too, because SGLang yields to the event loop between the rows of a batch.
+    """
+    has_ended = isinstance(output, list) or output["meta_info"].get("finish_reason") is not None
+    position = math.inf if has_ended else output["meta_info"].get("completion_tokens", 0)
+    taken = [each.message for each in arrived if each.position <= position]
+    del arrived[: len(taken)]
+    return taken
+
+
 class Recorded:
     """The outputs that a lost frontend recorded. They are replayed to the endpoint before any new output."""
 
-    def __init__(self, outputs: Sequence[Sequence[bytes]], ended: bool, failure: FailureValues | None) -> None:
+    def __init__(
+        self, outputs: Sequence[Sequence[Any]], ended: bool, failure: FailureValues | None, request_count: int = 0
+    ) -> None:
+        """``outputs``: the messages of each (`Progress.read`)."""
         self.outputs = outputs
+        #: The replay begins when the endpoint has submitted so many requests. 0 if there is nothing to replay.
+        self.request_count = request_count or (1 if outputs or ended else 0)
+        #: the requests that wait for the end of the replay, in the order of their submission; None after that end
+        self.requests: list[SglangRequest] | None = []
         #: whether the run had ended, so that no further output can come
         self.ended = ended
         self.failure = failure
@@ -50,7 +87,7 @@ class Recorded:
 class Progress:
     """The progress of one resumable stream's response, and the messages that are not yet recorded."""
 
-    __slots__ = ("_record", "_rid", "chosen_rid", "messages", "offset", "recorded", "requests", "unrecordable")
+    __slots__ = ("_record", "_rid", "arrived", "chosen_rid", "offset", "recorded", "requests", "unrecordable")
 
     def __init__(self, rid: str, record: RunRecord | None = None, recorded: Recorded | None = None) -> None:
         self._rid: str | None = rid
@@ -60,8 +97,7 @@ class Progress:
         self.recorded = recorded
         #: Tokens that the endpoint has received, summed over all choices.
         self.offset = 0
-        #: Worker messages received since the last output.
-        self.messages: list[bytes] = []
+        self.arrived: list[Arrived] = []
         #: The number of generation requests that the endpoint has created for this HTTP request.
         self.requests = 0
         #: Why further outputs cannot be recorded, or None. Clients read it after "its frontend was lost, and".
@@ -77,7 +113,12 @@ class Progress:
 
     def forget_output(self) -> None:
         """A response that is not streamed has only one output, at its end, so no peer has these messages yet."""
-        self.messages.clear()
+        self.arrived.clear()
+
+    def add_request(self, request: SglangRequest) -> bool:
+        """The endpoint has submitted a generation request. Returns whether the record is about that request."""
+        self.count_request()
+        return True
 
     def count_request(self) -> None:
         self.requests += 1
@@ -93,9 +134,34 @@ class Progress:
         elif isinstance(obj.rid, str):
             self.chosen_rid = obj.rid
 
+    def add_short(self, batch: Any, row: int) -> bool:
+        """Record a row of a batch in a shorter form than that of `messages`. Returns False if there is none."""
+        return False
+
+    def add(self, rid: str, position: float, message: bytes) -> None:
+        self.arrived.append(Arrived(message, position))
+
+    def read(self, message: Any) -> tuple[int, Any, TakeoverState]:
+        """Decode the next message of the replay. Returns the number of its request, and what `messages.read` does.
+
+        Raises ReplayError and `wire.NotEncodableError`.
+        """
+        batch, state = messages.read(message)
+        return 0, batch, state
+
+    def on_replayed(self, batch: Any, request: SglangRequest) -> None:
+        """The message is in the journal. This frontend's own peers need it too."""
+        if self.is_recorded:
+            messages.write(batch, {0: self}, {0: request.takeover_state()})
+
+    def refusal_before_replay(self, requests: Sequence[SglangRequest]) -> Failure | None:
+        return None
+
+    def refusal_after_replay(self) -> Failure | None:
+        return None
+
     async def watch(self, outputs: AsyncGenerator[Any]) -> AsyncGenerator[Any]:
         """Yield the tokenizer manager's outputs to the endpoint, each only after it is recorded."""
-        before = self.offset
         tokens: dict[int, int] = {}
         try:
             while True:
@@ -106,22 +172,26 @@ class Progress:
                 except StopAsyncIteration:
                     return
                 for index, one in enumerate(output) if isinstance(output, list) else [(output.get("index", 0), output)]:
-                    count = one["meta_info"].get("completion_tokens", 0)
-                    tokens[index] = max(tokens.get(index, 0), count)
-                self.offset = before + sum(tokens.values())
-                messages, self.messages = self.messages, []
-                if self._record is not None and self.unrecordable is not None:
-                    output = _snapshot(output)
-                    await self._record.alone(self.unrecordable)
-                elif self._record is not None and messages:
-                    # Copied, because SGLang appends to the output's lists while we wait.
-                    output = _snapshot(output)
-                    await self._record.output(messages, self.offset)
-                yield output
+                    new = max(0, one["meta_info"].get("completion_tokens", 0) - tokens.setdefault(index, 0))
+                    tokens[index] += new
+                    self.offset += new
+                yield await self._record_output(output)
         finally:
             if self.recorded is not None:
                 self.recorded.leave()
             await outputs.aclose()
+
+    async def _record_output(self, output: Any) -> Any:
+        """Returns the output as the endpoint gets it."""
+        taken = take_messages(self.arrived, output)
+        if self._record is None or not (taken or self.unrecordable):
+            return output
+        output = _snapshot(output)  # SGLang appends to the output's lists while we wait
+        if self.unrecordable is not None:
+            await self._record.alone(self.unrecordable)
+        else:
+            await self._record.output(taken, self.offset)
+        return output
 
 
 def _snapshot(value: Any) -> Any:

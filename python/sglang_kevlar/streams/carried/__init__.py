@@ -1,0 +1,1 @@
+"""Streams that carry their own record to our router, so that any equal server can resume them."""

@@ -1,0 +1,237 @@
+"""Adds the record to the streams of a router that asks for it, and resumes a stream from its record."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import zlib
+from collections.abc import Callable, Sequence
+
+from starlette.exceptions import HTTPException
+from starlette.routing import BaseRoute, Match
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.carried_record import (
+    MAX_RECORD_BYTES,
+    RECORD_HEADER,
+    REFUSED_STATUS,
+    RESUME_HEADER,
+    VERSION,
+    ResumePoint,
+)
+from sglang_kevlar.core.failure import Failure, RefusedError
+from sglang_kevlar.server.body_limit import BodyBudget, declared_length, next_piece
+from sglang_kevlar.server.error_formats import own_refusal
+from sglang_kevlar.server.error_formats import refusal as error_response
+from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.midstream_errors import is_stream
+from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
+from sglang_kevlar.streams.carried import draws
+from sglang_kevlar.streams.carried.lines import BadRecordError, Binding, Item, Lines, request_digest
+from sglang_kevlar.streams.carried.record import CarriedProgress, refusal
+from sglang_kevlar.streams.resumable.middleware import KEY_HEADER
+
+logger = logging.getLogger(__name__)
+
+
+class CarriedRecordMiddleware:
+    """An ASGI middleware. It runs inside the key check and the limits on requests, and outside `BodyLimit`."""
+
+    def __init__(self, app: ASGIApp, key: bytes, failover: SglangFailover, routes: Sequence[BaseRoute]) -> None:
+        """``key``: the secret of the cluster key. ``routes``: the generation endpoints."""
+        self._app = app
+        self._key = key
+        self._failover = failover
+        self._routes = routes
+        #: for the records that are being read
+        self._budget = BodyBudget(MAX_RECORD_BYTES)
+        #: the ids of the records whose streams this frontend has resumed, and still runs
+        self._resumed: set[str] = set()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        draws.current.set(None)  # a connection's next request may inherit the context of the last one
+        headers = dict(scope.get("headers", ()))
+        if RECORD_HEADER not in headers or not any(route.matches(scope)[0] is Match.FULL for route in self._routes):
+            return await self._app(scope, receive, send)
+        # A stream with an Idempotency-Key is recorded for its client instead.
+        may_record = headers[RECORD_HEADER] == VERSION.encode() and KEY_HEADER not in headers
+        if RESUME_HEADER not in headers:
+            if not may_record:
+                return await self._app(scope, receive, send)
+            return await self._serve(scope, _Request(scope, receive), send, Lines(self._key), [], ResumePoint())
+        try:
+            if not may_record:
+                raise BadRecordError("it has another version, or the request has an Idempotency-Key")
+            await self._resume(scope, _Request(scope, receive), send, headers[RESUME_HEADER])
+        except BadRecordError as error:
+            await _refuse(refusal(str(error)), scope, receive, send)
+        except RefusedError as refused:
+            await own_refusal(refused.failure)(scope, receive, send)
+
+    async def _resume(self, scope: Scope, request: _Request, send: Send, header: bytes) -> None:
+        """Raises BadRecordError and RefusedError."""
+        try:
+            point = ResumePoint.parse(header)
+        except ValueError as error:
+            raise BadRecordError(str(error)) from None
+        if point.record_bytes > MAX_RECORD_BYTES:
+            raise BadRecordError(f"it is larger than {MAX_RECORD_BYTES >> 20} MiB")
+        lines = Lines(self._key)
+        earlier = await lines.read(await request.read_record(point.record_bytes, self._budget))
+        request.binding = binding = next(item for item in earlier if isinstance(item, Binding))
+        # A resumed request goes ahead of new ones, which one record must not do for many copies of its request.
+        if binding.record_id in self._resumed:
+            raise BadRecordError("its stream is running here already")
+        self._resumed.add(binding.record_id)
+        try:
+            await self._serve(scope, request, send, lines, earlier, point)
+        finally:
+            self._resumed.remove(binding.record_id)
+
+    async def _serve(
+        self, scope: Scope, request: _Request, send: Send, lines: Lines, earlier: list[Item], point: ResumePoint
+    ) -> None:
+        progress = CarriedProgress(self._failover, lines, earlier, point.event_bytes)
+        # The replay's events must not be held back for a first token, because they are checked when it ends.
+        scope[SCOPE_KEY] = RequestOutcome(carried=progress, first_token=bool(earlier))
+        earlier.clear()
+        request.on_new_binding = progress.bind
+        draws.current.set(progress.draws)
+        try:
+            await self._app(scope, request.receive, _Response(scope, request.receive, send, progress, point).send)
+        finally:
+            progress.close()
+
+
+class _Request:
+    """Takes the record from the front of a body. The rest goes to the endpoint, and is compared with the record."""
+
+    def __init__(self, scope: Scope, receive: Receive) -> None:
+        self._scope = scope
+        self._receive = receive
+        #: the start of the body, if it came in one message with the end of the record
+        self._first: Message | None = None
+        self._pieces: list[bytes] = []
+        #: of the record; None for a new request
+        self.binding: Binding | None = None
+        self.on_new_binding: Callable[[Binding], None] = lambda _: None
+
+    async def read_record(self, size: int, budget: BodyBudget) -> bytearray:
+        """Raises BadRecordError and RefusedError."""
+        record, counted = bytearray(), 0
+        try:
+            while len(record) < size:
+                message = await next_piece(self._receive, has_begun=bool(record))
+                piece, missing = message.get("body", b""), size - len(record)
+                if len(piece) < missing and not message.get("more_body", False):
+                    raise BadRecordError("the body ends within it")
+                record += piece[:missing]
+                counted = budget.take(len(record), counted)
+                self._first = {**message, "body": piece[missing:]}
+        finally:
+            budget.free(counted)
+        if (length := declared_length(self._scope)) is not None:
+            others = [header for header in self._scope["headers"] if header[0] != b"content-length"]
+            self._scope["headers"] = [*others, (b"content-length", b"%d" % (length - size))]
+        return record
+
+    async def receive(self) -> Message:
+        """Raises HTTPException, which ends the endpoint."""
+        message, self._first = self._first or await self._receive(), None
+        if message["type"] == "http.request":
+            self._pieces.append(message.get("body", b""))
+            if not message.get("more_body", False):
+                self._on_whole_body()
+        return message
+
+    def _on_whole_body(self) -> None:
+        scope = self._scope
+        path = scope["path"].removeprefix(scope.get("root_path", ""))
+        digest = request_digest(path, scope.get("query_string", b""), b"".join(self._pieces))
+        self._pieces.clear()
+        if self.binding is None:
+            self.on_new_binding(Binding(digest, secrets.token_hex(8)))
+        elif self.binding.digest != digest:
+            scope[SCOPE_KEY].fail(refusal("it belongs to another request"))
+            raise HTTPException(REFUSED_STATUS)
+
+
+class _Response:
+    """Puts the lines before the events. A resumed stream begins only when the replay has given the client's events."""
+
+    def __init__(
+        self, scope: Scope, receive: Receive, send: Send, progress: CarriedProgress, point: ResumePoint
+    ) -> None:
+        self._scope = scope
+        self._receive = receive
+        self._send = send
+        self._progress = progress
+        self._expected_crc = point.event_crc
+        self._crc = 0
+        #: the messages of a resumed stream until it begins; None from then on, and for a new request
+        self._held: list[Message] | None = None if progress.recorded is None else []
+        self._streams = False
+        self._is_refused = False
+        self._is_at_line_start = True
+
+    async def send(self, message: Message) -> None:
+        if self._held is None:
+            await self._send(self._with_record(message))
+        elif not self._is_refused:
+            await self._check(message, self._held)
+
+    def _with_record(self, message: Message) -> Message:
+        if message["type"] == "http.response.start":
+            is_recorded = self._progress.unrecordable is None or self._progress.recorded is not None
+            self._streams = message["status"] == 200 and is_stream(message) and is_recorded
+            if self._streams:
+                return {**message, "headers": [*message["headers"], (RECORD_HEADER, VERSION.encode())]}
+        elif self._streams and (body := message.get("body", b"")):
+            lines = self._progress.take_lines(clock.monotonic()) if self._is_at_line_start else b""
+            self._is_at_line_start = body.endswith(b"\n")
+            return {**message, "body": lines + body}
+        return message
+
+    async def _check(self, message: Message, held: list[Message]) -> None:
+        progress = self._progress
+        if (failure := self._scope[SCOPE_KEY].failure) is not None:
+            return await self._end(failure)
+        if message["type"] == "http.response.start":
+            held.append(message)
+            if message["status"] != 200:
+                await self._release(held)
+            return None
+        body, has_more = message.get("body", b""), message.get("more_body", False)
+        repeated, new = body[: progress.unproven_bytes], body[progress.unproven_bytes :]
+        self._crc = zlib.crc32(repeated, self._crc)
+        progress.unproven_bytes -= len(repeated)
+        if progress.unproven_bytes and has_more:
+            return None
+        if progress.unproven_bytes or self._crc != self._expected_crc:
+            return await self._end(refusal("it writes other events than the client has"))
+        held.append({**message, "body": new})
+        if progress.is_admitted or not has_more:
+            await self._release(held)
+        return None
+
+    async def _release(self, held: list[Message]) -> None:
+        self._held = None
+        for message in held:
+            await self.send(message)
+
+    async def _end(self, failure: Failure) -> None:
+        """Respond with an error. The endpoint then sees a disconnect, and what it still sends is dropped."""
+        self._is_refused = True
+        self._progress.close()
+        if failure.kind in ("not_continuable", "weights"):
+            await _refuse(failure, self._scope, self._receive, self._send)
+        else:
+            await error_response(self._scope, failure)(self._scope, self._receive, self._send)
+
+
+async def _refuse(failure: Failure, scope: Scope, receive: Receive, send: Send) -> None:
+    logger.warning("A stream on %s is not resumed: %s", scope["path"], failure.message)
+    response = own_refusal(Failure(REFUSED_STATUS, failure.message, failure.kind))
+    response.raw_headers.append((RESUME_HEADER, b"refused"))
+    await response(scope, receive, send)

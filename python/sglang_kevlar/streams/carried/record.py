@@ -1,0 +1,321 @@
+"""Records a stream's outputs as the items of a carried record, and gives an earlier server's items to the replay."""
+
+from __future__ import annotations
+
+import hashlib
+from array import array
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Any
+
+import msgspec
+from sglang.srt.managers.io_struct import BatchStrOutput
+
+from sglang_kevlar.core.carried_record import COUNTS_LINE_START, REFUSED_STATUS, VOID_LINE
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
+from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.core.marks import Marks
+from sglang_kevlar.core.queue_rules import QUEUE_FULL
+from sglang_kevlar.core.takeover_state import TakeoverState
+from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.server import media
+from sglang_kevlar.server.failover import SglangFailover
+from sglang_kevlar.server.in_flight import SglangRequest
+from sglang_kevlar.streams.carried.draws import Draws
+from sglang_kevlar.streams.carried.lines import Binding, Item, Lines, Origin, Output, Text
+from sglang_kevlar.streams.resumable import messages
+from sglang_kevlar.streams.resumable.progress import Arrived, Progress, Recorded, ReplayError, take_messages
+from sglang_kevlar.upstream.adapter import messages_api, outputs_api
+
+#: The fields of a batch that have a value in only some rows. Such a row is recorded whole.
+_OCCASIONAL_FIELDS = (
+    {"request_stats", "weight_versions", "prefill_weight_versions"}
+    | {"output_hidden_states", "routed_experts", "indexer_topk", "output_token_sampling_mask"}
+) & set(BatchStrOutput.__struct_fields__)
+_occasional_fields = attrgetter(*_OCCASIONAL_FIELDS)
+
+#: The names of updates mean nothing on another server, and an update from tensors keeps the fingerprint.
+_UPDATED_WEIGHTS = "weights that were updated at run time cannot be compared between servers"
+
+
+def refusal(why: str) -> Failure:
+    """``why``: a clause."""
+    return Failure(REFUSED_STATUS, f"this server cannot resume from the record: {why}", "not_continuable")
+
+
+@dataclass(slots=True)
+class _Part:
+    """One generation request of the response: a prompt of a batch, or a choice."""
+
+    number: int
+    request: SglangRequest
+    #: None until the record has an output of the request
+    origin: Origin | None
+    #: whether it has tokens of an earlier server, and none of this one yet
+    awaits_resume: bool = False
+    arrived: list[Arrived] = field(default_factory=list)
+    #: see `Output.times`
+    times: dict[str, float] = field(default_factory=dict)
+    #: `_changing_state` as of the last whole message that this server has recorded
+    state: object = None
+    #: in a replay: the last whole message, which completes each `Text`
+    whole: tuple[Any, TakeoverState] | None = None
+
+
+class CarriedProgress(Progress):
+    """The record of one response. `ResumableStreamHooks` fill it, and replay the outputs of earlier servers."""
+
+    def __init__(self, failover: SglangFailover, lines: Lines, earlier: Sequence[Item], event_bytes: int) -> None:
+        """``earlier``: the items of earlier servers; none for a new request. ``event_bytes``: see `ResumePoint`."""
+        items = (Output([Text(*each)]) if isinstance(each, tuple) else each for each in earlier)
+        outputs = [each for each in items if isinstance(each, Output)]
+        self._origins = {each.request: each for each in earlier if isinstance(each, Origin)}
+        replay = [[(output.request, message) for message in output.messages] for output in outputs]
+        request_count = max(self._origins, default=0) + 1
+        super().__init__("", recorded=Recorded(replay, False, None, request_count) if earlier else None)
+        self._failover = failover
+        self._lines = lines
+        #: the recorded outputs that the endpoint has not got yet, the next one last
+        self._to_replay = outputs[::-1]
+        #: by request id
+        self._parts: dict[str, _Part] = {}
+        self._numbered: list[_Part] = []
+        #: for the next line
+        self._unsent: list[Item] = []
+        self._counts_lines = b""
+        #: the marks that the record has of a request on the fast path
+        self._marks: Marks = {}
+        self._has_begun = False
+        #: whether the router has got `VOID_LINE`
+        self._is_void = False
+        self.draws = Draws([each for each in earlier if isinstance(each, str | float)], self._unsent.append)
+        #: whether this server may resume the requests, as far as is known before the replay
+        self.is_admitted = not earlier
+        #: how much of the events that the client has the endpoint has yet to write again
+        self.unproven_bytes = event_bytes
+
+    def bind(self, binding: Binding) -> None:
+        """Call for a new record, before its first line."""
+        self._unsent.append(binding)
+
+    def close(self) -> None:
+        """The endpoint has ended. This also breaks the reference cycles that would retain the requests."""
+        if self.recorded is not None:
+            self.recorded.leave()
+        self._parts.clear()
+        self._numbered.clear()
+
+    @property
+    def is_recorded(self) -> bool:
+        return True
+
+    # ---- requests
+
+    def name(self, obj: Any) -> None:
+        """A resumed request keeps the id that its client knows, unless the id is in use here."""
+        if self._has_begun or obj.background:
+            self.unrecordable = "it runs in the background, or in several steps"
+        self._has_begun = True
+        origin = self._origins.get(0) if len(self._origins) == 1 else None
+        if obj.rid is None and origin is not None and self._failover.journal.get(origin.rid) is None:
+            obj.rid = origin.rid
+
+    def add_request(self, request: SglangRequest) -> bool:
+        if not request.is_streamed:
+            return False  # with n > 1, SGLang first prefills the prompt by a request without output
+        self.unrecordable = self.unrecordable or request.entry.non_resumable_reason
+        if request.entry.bound_to is not None:
+            self.unrecordable = "only this server has its session"
+        number = len(self._numbered)
+        part = _Part(number, request, self._origins.get(number), awaits_resume=number in self._origins)
+        self._parts[request.entry.rid] = part
+        self._numbered.append(part)
+        return True
+
+    # ---- recording
+
+    def add_text(self, entry: Entry, text: str, tokens: Sequence[int], joins_last: bool) -> bool:
+        if self.unrecordable is not None:
+            return True
+        if entry.marks != self._marks or entry.weights != AT_START:
+            return False
+        if joins_last:
+            last: Any = self._unsent[-1]
+            last[1].extend(tokens)
+            self._unsent[-1] = last[0] + text, last[1], 0
+        else:
+            self._unsent.append((text, list(tokens), 0))
+        return True
+
+    def add_short(self, batch: Any, row: int) -> bool:
+        part, reason = self._parts.get(batch.rids[row]), batch.finished_reasons[row]
+        if part is None or (reason is not None and reason.get("type") == "abort"):
+            return True  # nothing to record: the router may resume an aborted stream
+        request, entry = part.request, part.request.entry
+        if entry.weights != AT_START:
+            self.unrecordable = _UPDATED_WEIGHTS
+            return True
+        tokens = outputs_api.tokens(batch, row)
+        if part.awaits_resume:
+            part.awaits_resume = False
+            restored = max(0, entry.context_tokens - len(tokens) - request.recomputed_now)
+            self._counts_lines += b"%b%d %d\n" % (COUNTS_LINE_START, request.recomputed_now, restored)
+        state = _changing_state(entry)
+        if state != part.state or request.message.return_logprob or not _has_only_tokens(batch, row):
+            part.state = state
+            self._marks = dict(entry.marks)
+            return False
+        text = Text(batch.output_strs[row], list(tokens), batch.reasoning_tokens[row], entry.correct_drafts or None)
+        part.arrived.append(Arrived(text, messages.position(batch, row)))
+        return True
+
+    def add(self, rid: str, position: float, message: bytes) -> None:
+        part = self._parts[rid]
+        part.arrived.append(Arrived(message, position))
+        if part.origin is None:
+            part.origin = Origin(part.number, rid, _prompt_digest(part.request), part.request.takeover_state().identity)
+            self._unsent.append(part.origin)
+
+    async def _record_output(self, output: Any) -> Any:
+        part = None if isinstance(output, list) else self._parts.get(output["meta_info"]["id"])
+        if part is None:
+            return output
+        meta_info = output["meta_info"]
+        if part.origin is not None:
+            meta_info["id"] = part.origin.rid
+        if len(self._parts) > 1:
+            _drop_later_tokens(output)
+        # The native API shows times. They go last, so that their order does not depend on which ones a server has.
+        times = {name: meta_info.pop(name) for name in [name for name in meta_info if type(meta_info[name]) is float]}
+        if self._to_replay:
+            replayed = self._to_replay.pop()
+            part.times = times = part.times if replayed.times is None else replayed.times
+        elif self.unrecordable is None and (taken := _joined(take_messages(part.arrived, output))):
+            self._unsent.append(Output(taken, part.number, None if times == part.times else times).shortened())
+            part.times = times
+        meta_info.update(times)
+        return output
+
+    def take_lines(self, now: float) -> bytes:
+        if self.unrecordable is not None:
+            self._unsent.clear()
+            lines = b"" if self._is_void else VOID_LINE
+            self._is_void = True
+            return lines
+        if not self._unsent:
+            return b""
+        lines = self._counts_lines + self._lines.write(self._unsent, now)
+        self._counts_lines = b""
+        self._unsent.clear()
+        if self._lines.is_void:
+            self.unrecordable = "its record is too large"
+            self._is_void = True
+        return lines
+
+    # ---- the replay
+
+    def refusal_before_replay(self, requests: Sequence[SglangRequest]) -> Failure | None:
+        failure = self._refusal_by_limits(requests[0])
+        if failure is None and (why := self.unrecordable or self._difference()):
+            failure = refusal(why)
+        self.is_admitted = failure is None
+        return failure
+
+    def _refusal_by_limits(self, request: SglangRequest) -> Failure | None:
+        """A resumed request goes ahead of those that wait, but a full queue refuses it as any other."""
+        dispatcher = self._failover.dispatcher
+        if len(dispatcher.waiting) >= dispatcher.args.hold_queue > 0:
+            return Failure(503, "the hold queue is full (see --hold-queue)", "queue_full", RETRY_AFTER_S)
+        return QUEUE_FULL if dispatcher.sheds(request.priority) else None
+
+    def _difference(self) -> str:
+        """Why this server would not continue what the record has begun; empty if it would."""
+        lifecycles = [channel.lifecycle for channel in self._failover.groups.channels.values()]
+        for part in self._numbered:
+            if part.origin is None:
+                continue
+            if part.request.entry.weights != AT_START:
+                return _UPDATED_WEIGHTS
+            if lifecycles and all(part.origin.identity.differs_from(each.identity) for each in lifecycles):
+                return "it has other weights"
+            if part.origin.prompt != _prompt_digest(part.request):
+                return "it renders another prompt"
+        return ""
+
+    def read(self, message: Any) -> tuple[int, Any, TakeoverState]:
+        number, content = message
+        part = self._numbered[number]
+        batch, state = self._decode(part, content)
+        limit = part.request.max_new_tokens
+        if limit is not None and batch.finished_reasons[0] is None and batch.completion_tokens[0] >= limit:
+            raise ReplayError("it has more tokens than the request may generate here")
+        return number, batch, state
+
+    @staticmethod
+    def _decode(part: _Part, content: Text | bytes) -> tuple[Any, TakeoverState]:
+        if isinstance(content, bytes):
+            part.whole = messages.read(content)
+            batch, state = part.whole
+            return msgspec.structs.replace(batch, rids=[""]), state
+        assert part.whole is not None, "a request's first message is whole"
+        whole, state = part.whole
+        batch = msgspec.structs.replace(
+            whole,
+            rids=[""],
+            output_strs=[content.text],
+            completion_tokens=[part.request.delivered_tokens + len(content.tokens)],
+            reasoning_tokens=[content.reasoning_tokens],
+            **outputs_api.token_fields([array("q", content.tokens)]),
+            **dict.fromkeys(_OCCASIONAL_FIELDS),
+        )
+        if content.correct_drafts is not None:
+            state = msgspec.structs.replace(state, correct_drafts=content.correct_drafts)
+        return batch, state
+
+    def on_replayed(self, batch: Any, request: SglangRequest) -> None:
+        """The router has the message already."""
+
+    def refusal_after_replay(self) -> Failure | None:
+        return refusal("it ends before the events that the client has") if self.unproven_bytes else None
+
+
+def _changing_state(entry: Entry) -> object:
+    """Changes whenever `TakeoverState` does, except for its drafts. It costs less to build."""
+    return entry.attempt, entry.recomputed_tokens, entry.versions, *entry.marks.items()
+
+
+def _has_only_tokens(batch: Any, row: int) -> bool:
+    if not isinstance(batch, BatchStrOutput) or batch.finished_reasons[row] is not None:
+        return False
+    has_more = any(values[row] is not None for values in _occasional_fields(batch) if values)
+    return not (has_more or outputs_api.was_retracted(batch, row) or messages_api.has_customized_info(batch))
+
+
+def _joined(taken: list[Any]) -> list[Any]:
+    """With one `Text` for each run of them. A slow client gets many messages as one output, which is replayed in one
+    event loop iteration."""
+    joined: list[Any] = []
+    for message in taken:
+        if joined and type(message) is Text and type(joined[-1]) is Text:
+            joined[-1].extend(message)
+        else:
+            joined.append(message)
+    return joined
+
+
+def _drop_later_tokens(output: dict[str, Any]) -> None:
+    """SGLang appends to an output's lists while that waits behind other requests' outputs. No replay would do so."""
+    meta_info = output["meta_info"]
+    count = meta_info["completion_tokens"]
+    for fields in (output, meta_info):
+        for name, value in fields.items():
+            if name.startswith("output_") and isinstance(value, list) and len(value) > count:
+                fields[name] = value[:count]
+
+
+def _prompt_digest(request: SglangRequest) -> bytes:
+    tokens = request.message.input_ids or array("q")
+    if request.message.mm_inputs is not None:
+        tokens = media.with_identities(tokens, request.message.mm_inputs)
+    return hashlib.blake2b(tokens, digest_size=16).digest()

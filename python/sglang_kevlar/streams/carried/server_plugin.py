@@ -1,0 +1,45 @@
+"""The `ServerPlugin` of carried records. `ResumableStreamsPlugin` supplies the hooks that record and replay."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+from fastapi import FastAPI
+from starlette.middleware import Middleware
+from starlette.routing import BaseRoute
+
+from sglang_kevlar.core.carried_record import OFFER_FIELD, VERSION
+from sglang_kevlar.server.endpoints import wrap_routes
+from sglang_kevlar.server.plugin import Frontend, ServerPlugin
+from sglang_kevlar.streams.carried import draws
+from sglang_kevlar.streams.carried.middleware import CarriedRecordMiddleware
+from sglang_kevlar.upstream import contract
+
+
+class CarriedRecordsPlugin(ServerPlugin):
+    def __init__(self, key: bytes) -> None:
+        """``key``: the secret of the cluster key."""
+        self._key = key
+
+    def attach(self, frontend: Frontend) -> None:
+        self._failover = frontend.failover
+
+    def response_middleware(self, routes: Sequence[BaseRoute]) -> Sequence[Middleware]:
+        if not contract.holds_or_warn("carried-records"):
+            return []
+        draws.install()
+        return [Middleware(CarriedRecordMiddleware, key=self._key, failover=self._failover, routes=routes)]
+
+    def add_routes(self, app: FastAPI) -> None:
+        if contract.holds("carried-records"):
+            wrap_routes(app, {"/server_info": "server_info"}, _offering)
+
+
+def _offering(endpoint: Any) -> Any:
+    @functools.wraps(endpoint)
+    async def server_info(**arguments: Any) -> Any:
+        return {**await endpoint(**arguments), OFFER_FIELD: VERSION}
+
+    return server_info

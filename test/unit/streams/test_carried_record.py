@@ -1,0 +1,278 @@
+"""A server resumes a stream from the record that the stream carried, or else refuses. The worker group is simulated."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import re
+import socket
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from kevlar_testing.carried_streams import CarriedStream
+from kevlar_testing.fakes.scripted_pod import KEY, ScriptedPod, scripted_pod
+from kevlar_testing.waiting import eventually
+from sglang_kevlar.core.carried_record import (
+    COUNTS_LINE_START,
+    KEEP_ALIVE_LINE,
+    MAX_RECORD_BYTES,
+    RECORD_HEADER,
+    RESUME_HEADER,
+    VOID_LINE,
+)
+from sglang_kevlar.core.weights_identity import WeightsIdentity
+from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.server.fast_path import FastPathWriter
+from sglang_kevlar.server.keep_alive import filler_for
+from sglang_kevlar.streams.carried import lines
+from sglang_kevlar.streams.carried.lines import BadRecordError, Lines, Stamp, request_digest
+
+pytestmark = pytest.mark.gate
+
+TOKENS = 10
+MESSAGES = [{"role": "user", "content": "hi"}]
+GENERATE = ("/generate", {"text": "hi", "sampling_params": {"max_new_tokens": TOKENS}})
+CHAT = ("/v1/chat/completions", {"model": "m", "messages": MESSAGES, "max_tokens": TOKENS})
+REQUESTS: dict[str, tuple[str, dict[str, Any]]] = {
+    "generate": GENERATE,
+    "batch": ("/generate", {"text": ["a", "b"], "sampling_params": [{"max_new_tokens": n} for n in (2, TOKENS)]}),
+    "completions": ("/v1/completions", {"model": "m", "prompt": "hi", "max_tokens": TOKENS}),
+    "chat": CHAT,
+    "choices": (CHAT[0], {**CHAT[1], "n": 2}),
+    "messages": ("/v1/messages", CHAT[1]),
+    "responses": ("/v1/responses", {"model": "m", "input": "hi", "max_output_tokens": TOKENS}),
+    "ollama": ("/api/generate", {"model": "m", "prompt": "hi", "options": {"num_predict": TOKENS}}),
+}
+
+
+@pytest.fixture(scope="module")
+def running(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedPod]:
+    with scripted_pod(models / "llama-f32", tmp_path_factory.mktemp("run")) as pod:
+        yield pod
+
+
+@pytest.fixture
+def pod(running: ScriptedPod) -> Iterator[ScriptedPod]:
+    running.requests.clear()
+    yield running
+    eventually(lambda: not running.manager.failover.dispatcher.in_flight and not running.manager.rid_to_state)
+
+
+def cut_of(pod: ScriptedPod, request: tuple[str, dict[str, Any]] = CHAT) -> CarriedStream:
+    cuts = CarriedStream(*request).continued(pod.url).cuts()
+    pod.requests.clear()
+    return cuts[len(cuts) // 2]
+
+
+def in_flight(pod: ScriptedPod) -> Any:
+    return next(iter(pod.manager.failover.dispatcher.in_flight.values()))
+
+
+# ---- resuming
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+def test_stream_resumes_after_any_event(pod: ScriptedPod, name: str) -> None:
+    whole = CarriedStream(*REQUESTS[name]).continued(pod.url)
+    assert any(" w0 w1 w2" in str(each) for each in whole.said().values())
+    for cut in whole.cuts():
+        assert cut.continued(pod.url).said() == whole.said()
+    assert any(hasattr(request, "resume") for request in pod.requests), "it continues from token ids"
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+def test_resumed_stream_resumes_again_from_a_record_that_is_ahead(pod: ScriptedPod, name: str) -> None:
+    whole = CarriedStream(*REQUESTS[name]).continued(pod.url)
+    first = len(whole.cuts()) // 3
+    resumed = whole.cuts()[first].continued(pod.url)
+    assert COUNTS_LINE_START in resumed.data
+    cut, later = resumed.cuts()[first + 2 : first + 4]
+    assert cut.continued(pod.url, record=KEEP_ALIVE_LINE + later.record + KEEP_ALIVE_LINE).said() == whole.said()
+
+
+def test_recorded_stream_takes_the_fast_path(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
+    written, write = [], FastPathWriter.write
+    monkeypatch.setattr(FastPathWriter, "write", lambda *args: written.append(write(*args)) or written[-1])
+    CarriedStream(CHAT[0], {**CHAT[1], "max_tokens": 100}).continued(pod.url)
+    assert sum(written) > 50
+
+
+def test_stream_whose_tokens_were_merged_for_a_slow_client_resumes(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pod, "word", lambda index: f" {index:04}" * 8_000 if index % 7 else "")
+    stream = CarriedStream(CHAT[0], {**CHAT[1], "max_tokens": 250})
+    transport = httpx.HTTPTransport(socket_options=[(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)])
+    with (
+        httpx.Client(transport=transport) as client,
+        client.stream("POST", pod.url + stream.path, **stream.request()) as response,
+    ):
+        eventually(lambda: pod.requests and not pod.manager.failover.dispatcher.in_flight)
+        stream.data = response.read()
+    assert stream.data.count(b"\n\n") < 210, "the backlog was merged"
+    stream.data = stream.data.removesuffix(b"data: [DONE]\n\n")
+    assert stream.post(pod.url).content == b"data: [DONE]\n\n"
+
+
+def test_mark_that_a_stream_got_on_the_fast_path_stays(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
+    def mark(index: int) -> None:
+        if index == 4:
+            pod.manager.failover.journal.add_mark(in_flight(pod).entry, "corruption", "an audit has failed")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(pod, "before_step", mark)
+        cut = CarriedStream(CHAT[0], {**CHAT[1], "max_tokens": 40}).continued(pod.url).cuts()[-10]
+    assert b"an audit has failed" not in cut.events
+    assert b"an audit has failed" in cut.continued(pod.url).events
+
+
+def test_router_may_change_the_unbound_fields_and_the_client_keeps_its_id(pod: ScriptedPod) -> None:
+    cut = cut_of(pod, (CHAT[0], {"rid": "mine", **CHAT[1]}))
+    resumed = cut.continued(pod.url, body={**CHAT[1], "max_tokens": TOKENS - 1, "routed_dp_rank": 0})
+    assert resumed.said()[0].endswith(f" w{TOKENS - 2}")
+    assert set(re.findall(rb'"id": ?"(.*?)"', resumed.events)) == {b"mine"}
+
+
+def test_other_streams_get_tokens_during_a_long_replay(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pod, "step_s", 0)
+    cut = CarriedStream(CHAT[0], {**CHAT[1], "max_tokens": 400}).continued(pod.url).cuts()[-5]
+    journal_sizes: set[int] = set()
+
+    def note_replay(_: int) -> None:
+        requests = pod.manager.failover.dispatcher.in_flight.values()
+        journal_sizes.update(each.delivered_tokens for each in requests if each.entry.attempt is None)
+
+    monkeypatch.setattr(pod, "before_step", note_replay)
+    endless = {"text": "hi", "stream": True, "sampling_params": {"max_new_tokens": 1500}}
+    monkeypatch.setattr(pod, "step_s", 0.002)
+    with httpx.stream("POST", f"{pod.url}/generate", json=endless):
+        cut.continued(pod.url)
+    assert len(journal_sizes) > 3
+
+
+# ---- streams without a record
+
+
+def test_stream_has_no_record_unless_a_router_asks_for_one(pod: ScriptedPod) -> None:
+    asked = {RECORD_HEADER.decode(): "1"}
+    for headers in ({}, {RECORD_HEADER.decode(): "2"}, {**asked, "idempotency-key": "k"}):
+        response = httpx.post(pod.url + CHAT[0], json={**CHAT[1], "stream": True}, headers=headers, timeout=20)
+        assert RECORD_HEADER.decode() not in response.headers and not re.search(r"(?m)^k:", response.text)
+    whole = httpx.post(pod.url + CHAT[0], json=CHAT[1], headers=asked)
+    assert RECORD_HEADER.decode() not in whole.headers and whole.json()["usage"]["completion_tokens"] == TOKENS
+
+
+def test_record_becomes_void_before_it_outgrows_its_limit(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lines, "KEEP_ALIVE_RESERVE_BYTES", MAX_RECORD_BYTES - 2000)
+    stream = CarriedStream(CHAT[0], {**CHAT[1], "max_tokens": 100}).continued(pod.url)
+    assert stream.record.endswith(b"\n" + VOID_LINE) and len(stream.record) < 2010
+    assert stream.said()[0].endswith(" w99")
+
+
+def test_record_becomes_void_when_the_weights_are_updated_under_it(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def update(index: int) -> None:
+        if index == 5:
+            pod.manager.failover.journal.span_update(in_flight(pod).entry, "1", keeps_kv=True)
+
+    monkeypatch.setattr(pod, "before_step", update)
+    assert CarriedStream(*CHAT).continued(pod.url).record.endswith(b"\n" + VOID_LINE)
+
+
+def test_keep_alive_of_a_recorded_stream_is_no_event() -> None:
+    headers = [(b"content-type", b"application/x-ndjson"), (RECORD_HEADER, b"1")]
+    assert filler_for({"headers": headers}, ()) == (KEEP_ALIVE_LINE, b"\n")
+
+
+# ---- refusals
+
+
+def test_forged_cut_and_foreign_records_are_refused_before_any_group_gets_the_request(pod: ScriptedPod) -> None:
+    other, cut = cut_of(pod), cut_of(pod)
+    record = cut.record
+    for forged in (record.replace(b"[103]", b"[999]"), record[:-1], record[1:], b"", b"\xff" * 100, VOID_LINE):
+        assert forged != record and "damaged" in cut.refusal(pod.url, record=forged)
+    first, second, *rest = record.splitlines(keepends=True)
+    assert "damaged" in cut.refusal(pod.url, record=b"".join([first, *rest]))
+    assert "ends before" in cut.refusal(pod.url, record=first + second)
+    assert "other events" in cut.refusal(pod.url, record=other.record)
+    assert "another request" in cut.refusal(pod.url, body={**cut.body, "temperature": 0.5})
+    assert "another request" in dataclasses.replace(cut, path="/v1/messages").refusal(pod.url)
+    assert "more tokens" in cut.refusal(pod.url, body={**cut.body, "max_tokens": 2})
+    assert pod.requests == []
+
+
+@pytest.mark.parametrize("point", [b"x", b"1 2", b"-1 0 0", b"99999 0 0", b"%d 0 0" % (MAX_RECORD_BYTES + 1)])
+def test_malformed_resume_point_is_refused(pod: ScriptedPod, point: bytes) -> None:
+    request = cut_of(pod).request()
+    request["headers"][RESUME_HEADER] = point
+    response = httpx.post(pod.url + CHAT[0], **request)
+    assert response.status_code == 409 and RESUME_HEADER.decode() in response.headers
+
+
+def test_server_that_renders_another_prompt_refuses(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
+    cut = cut_of(pod)
+    monkeypatch.setattr(pod.manager.tokenizer, "chat_template", "Be brief. " + pod.manager.tokenizer.chat_template)
+    assert "another prompt" in cut.refusal(pod.url)
+
+
+@pytest.mark.parametrize("name", ["chat", "responses"])
+def test_server_with_other_weights_refuses(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setattr(pod.channel.lifecycle, "identity", WeightsIdentity(AT_START, fingerprint="a"))
+    whole = CarriedStream(*REQUESTS[name]).continued(pod.url)
+    pod.channel.lifecycle.identity = WeightsIdentity(AT_START, fingerprint="b")
+    assert "other weights" in whole.cuts()[0].refusal(pod.url, record=whole.cuts()[5].record)
+
+
+def test_full_queue_refuses_a_resumed_request_as_any_other(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
+    cut = cut_of(pod)
+    monkeypatch.setattr(pod.manager.failover.dispatcher, "sheds", lambda _: True)
+    response = cut.post(pod.url)
+    assert response.status_code == 503 and RESUME_HEADER.decode() not in response.headers
+
+
+def test_record_resumes_only_one_stream_at_a_time(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
+    cut = cut_of(pod)
+    with httpx.stream("POST", pod.url + cut.path, **cut.request(body={**cut.body, "max_tokens": 1500})):
+        assert "running here already" in cut.refusal(pod.url)
+
+
+# ---- lines
+
+
+async def test_record_of_another_cluster_is_refused() -> None:
+    record = Lines(KEY).write(["a"], 0.0)
+    assert (await Lines(KEY).read(record))[0] == "a"
+    with pytest.raises(BadRecordError, match="cluster key"):
+        await Lines(b"x" * 40).read(record)
+
+
+async def test_record_expires_after_its_last_line_and_not_after_its_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    start, writer, record = time.time(), Lines(KEY), b""
+    for elapsed_s in range(0, 10 * 3600, 20):
+        monkeypatch.setattr(time, "time", lambda elapsed_s=elapsed_s: start + elapsed_s)
+        record += writer.write(["a"], elapsed_s)
+    for clock_ahead_s in (-600, 600):
+        monkeypatch.setattr(time, "time", lambda ahead_s=clock_ahead_s: start + 10 * 3600 + ahead_s)
+        items = await Lines(KEY).read(record)
+        assert sum(isinstance(item, Stamp) for item in items) == 10 * 60
+    monkeypatch.setattr(time, "time", lambda: start + 11 * 3600)
+    with pytest.raises(BadRecordError, match="expired"):
+        await Lines(KEY).read(record)
+
+
+def test_request_digest_ignores_only_what_a_router_changes() -> None:
+    def digest(body: Any, **options: Any) -> bytes:
+        return request_digest("/generate", b"", json.dumps(body, **options).encode())
+
+    body = {"text": "ü", "sampling_params": [{"max_new_tokens": 9, "top_k": 1}]}
+    rewritten = {"rid": "r", "text": "ü", "sampling_params": [{"max_new_tokens": 5, "top_k": 1}], "routed_dp_rank": 1}
+    assert digest(body) == digest(rewritten, ensure_ascii=False, indent=1)
+    assert digest({"messages": [{"rid": 1}]}) != digest({"messages": [{"rid": 2}]})
+    assert digest({"text": "a", "top_p": float("nan")}) != digest({"text": "b", "top_p": float("nan")})
