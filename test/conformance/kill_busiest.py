@@ -24,6 +24,7 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
+import psutil
 from wait_whole import order
 
 #: seconds over which CPU time is measured
@@ -115,6 +116,18 @@ def is_gone(pid: int) -> bool:
     return stat(pid)[:1] in ([], ["Z"])
 
 
+def kill_worker(pid: int) -> None:
+    """Kill a process group and its descendants in other groups. None of them lives to report the end of another."""
+    try:
+        descendants = [child.pid for child in psutil.Process(pid).children(recursive=True)]
+    except psutil.NoSuchProcess:
+        descendants = []
+    for sig in (signal.SIGSTOP, signal.SIGKILL):
+        for target in (-pid, *descendants):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(target, sig)
+
+
 def wait_gone(pid: int) -> None:
     while not is_gone(pid):
         time.sleep(0.005)
@@ -131,7 +144,10 @@ def main() -> str | None:
     pid = busiest_worker(url, args.workers, args.gather) if args.workers else busiest_rank(url, args.gather)
     if pid is None:
         return "no request is running, or they are not all in one place"
-    (os.killpg if args.workers else os.kill)(pid, signal.SIGKILL)
+    if args.workers:
+        kill_worker(pid)
+    else:
+        os.kill(pid, signal.SIGKILL)
     wait_gone(pid)
     return None
 

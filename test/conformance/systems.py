@@ -5,9 +5,10 @@
     python test/conformance/systems.py --routers /tmp/routers --update docs/reference/conformance.md
 
 All systems use the same tiny model and flags: SGLang-Kevlar with two groups; two unmodified SGLang servers behind
-SGLang-Kevlar's own router in token mode and in relay mode, behind sglang-router, and behind smg; and NVIDIA Dynamo with
-two of its SGLang workers. Workers that crash are restarted, as by a process manager. Results are saved in ``--out``,
-one JSON file for each system. A system without results there keeps its column in the document of ``--update``.
+SGLang-Kevlar's own router in token mode and in relay mode, behind sglang-router, and behind smg; two sibling pods
+behind our router in relay mode; and NVIDIA Dynamo with two of its SGLang workers. Workers that crash are restarted, as
+by a process manager. Results are saved in ``--out``, one JSON file for each system. A system without results there
+keeps its column in the document of ``--update``.
 """
 
 from __future__ import annotations
@@ -33,12 +34,13 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from kill_busiest import is_gone
+from kill_busiest import is_gone, kill_worker
 
 from kevlar_testing import shared_memory
 from kevlar_testing.conformance import results_table
 from kevlar_testing.conformance.results_table import Column
 from kevlar_testing.e2e.sglang_worker import SglangWorker
+from sglang_kevlar.config import keys
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -49,7 +51,9 @@ ROUTERS = {"sglang-router": "sglang_router.cli", "smg": "smg.cli"}
 #: `launch_router` in front of unmodified SGLang servers: its ``--router-mode``, by the name of the system
 OUR_ROUTERS = {"launch_router": "token", "relay": "relay"}
 DYNAMO = "dynamo"
-SYSTEMS = ("sglang-kevlar", *OUR_ROUTERS, *ROUTERS, DYNAMO)
+#: the router in relay mode, in front of SGLang-Kevlar servers that are siblings and share a cluster key
+PODS = "pods"
+SYSTEMS = ("sglang-kevlar", PODS, *OUR_ROUTERS, *ROUTERS, DYNAMO)
 #: A run is a crash loop, so this script and our supervisors restart crashed workers at once. With their defaults, the
 #: routers would take up to two minutes to readmit a restarted worker. These flags have no other effect on the results.
 OUR_FLAGS = ["--worker-groups", "2", "--restart-backoff-max", "1"]
@@ -126,11 +130,11 @@ class Processes:
 class Workers:
     """Servers behind a router, restarted on a crash. ``file`` lists them for the fault and recover commands."""
 
-    def __init__(self, file: Path, start: Callable[[str, int], int], count: int = 2) -> None:
+    def __init__(self, file: Path, start: Callable[[str, int], int], ports: Sequence[int] = ()) -> None:
         """``start`` takes a worker's name and port, and returns the pid of its process, which leads a process group."""
         self._start_process, self.file = start, file
-        self.ports = [free_port() for _ in range(count)]
-        self._running = [self._start(index) for index in range(count)]
+        self.ports = ports or [free_port(), free_port()]
+        self._running = [self._start(index) for index in range(len(self.ports))]
         self._write()
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._watch)
@@ -143,8 +147,7 @@ class Workers:
         self._ending.set()
         self._thread.join()
         for pid in self._running:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(pid, signal.SIGKILL)
+            kill_worker(pid)
 
     def _start(self, index: int) -> int:
         return self._start_process(f"worker{index}", self.ports[index])
@@ -188,6 +191,10 @@ def run_system(
         target, options = [], ["--lora", "adapter", *options]
         if name == "sglang-kevlar":
             processes.start("server", server_command(models, port, *answers, *adapter(models), *OUR_FLAGS))
+        elif name == PODS:
+            workers = start_pods(processes, models, logs, answers)
+            wait_until_served(workers.urls())
+            processes.start("router", router_command("relay", port, workers.urls(), None))
         elif name == DYNAMO:
             dynamo = DynamoCommands(others[name], models, logs)
             processes.start("frontend", dynamo.frontend(port))
@@ -198,7 +205,7 @@ def run_system(
             wait_until_served(workers.urls())
             processes.start("router", router_command(name, port, workers.urls(), others.get(name)))
         if workers is not None:
-            target = ["--workers", str(workers.file), *(["--gather"] if name in OUR_ROUTERS else [])]
+            target = ["--workers", str(workers.file), *(["--gather"] if name in (PODS, *OUR_ROUTERS) else [])]
         run_suite(url, target, out / f"{name}.json", options)
     finally:
         if workers is not None:
@@ -210,6 +217,18 @@ def start_worker(models: Path, logs: Path, answers: Sequence[str], name: str, po
     """Start an unmodified SGLang server. It is forked, because most of a run would otherwise be SGLang's imports."""
     flags = [*EXACT, *answers, *PARSERS, *adapter(models)]
     return SglangWorker(models / "llama-f32", port, logs / f"{name}.log", *flags, usual=()).process.pid
+
+
+def start_pods(processes: Processes, models: Path, logs: Path, answers: Sequence[str]) -> Workers:
+    ports = [free_port(), free_port()]
+    flags = [*answers, *adapter(models), "--siblings", ",".join(f"127.0.0.1:{port}" for port in ports)]
+    flags += ["--worker-groups", "1", "--next-epoch", "off"]
+    environment = ["env", f"{keys.ENVIRONMENT}={keys.generate()}"]
+
+    def start(name: str, port: int) -> int:
+        return processes.start(name, [*environment, *server_command(models, port, *flags)]).pid
+
+    return Workers(logs / "workers.json", start, ports)
 
 
 def router_command(name: str, port: int, workers: list[str], routers: Path | None) -> list[str]:

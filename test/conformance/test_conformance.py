@@ -1,4 +1,4 @@
-"""The complete conformance run against our server and the relay mode of our router: every feature resumes.
+"""The complete conformance run against our server, sibling pods, and relay mode: every feature resumes.
 
 ./scripts/test test/conformance/test_conformance.py -m slow        (about 5 minutes on two idle cores)
 
@@ -22,7 +22,9 @@ HERE = Path(__file__).resolve().parent
 @pytest.mark.slow
 @pytest.mark.timeout(5400)
 @pytest.mark.parametrize(
-    ("system", "also_good"), [("sglang-kevlar", ()), ("relay", (Verdict.APPROXIMATE,))], ids=["server", "relay"]
+    ("system", "also_good"),
+    [("sglang-kevlar", ()), ("pods", ()), ("relay", (Verdict.APPROXIMATE,))],
+    ids=["server", "pods", "relay"],
 )
 def test_every_feature_resumes(models: Path, tmp_path: Path, system: str, also_good: tuple[Verdict, ...]) -> None:
     command = [sys.executable, str(HERE / "systems.py"), "--run", system]
