@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from array import array
+from contextlib import ExitStack
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +16,7 @@ import torch
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from kevlar_testing.real_promotion import radix_tree
+from kevlar_testing.release_lines import NOT_APPLICABLE
 from sglang_kevlar.kv.common import insertion
 from sglang_kevlar.kv.common.keys import KeyChain, root_key
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
@@ -32,6 +34,7 @@ from sglang_kevlar.kv.replication.rank import RankShadow
 from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import checksum
+from sglang_kevlar.upstream.adapter import kv_api
 
 from kevlar_testing.fakes.frontend_fakes import AbortReq, tokenized  # isort: skip
 from sglang.srt.managers.io_struct import FlushCacheReqInput  # isort: skip
@@ -402,10 +405,10 @@ def test_an_arriving_request_does_not_evict_the_kv_that_its_step_has_promoted(wo
 class FullPool(World):
     """SGLang's radix tree over a pool that holds two of the contexts "a", "b" and "c". The store has all three."""
 
-    def __init__(self) -> None:
+    def __init__(self, pool_blocks: int = 5) -> None:
         super().__init__()
         self.contexts = {name: [ord(name)] * 2 * BLOCK for name in "abc"}
-        tree = radix_tree(5 * BLOCK, 1)
+        tree = radix_tree(pool_blocks * BLOCK, 1)
         self.lookups = Lookups(self.store, BLOCK, BLOCK_BYTES, tree, lambda: False, self.counters)
         rows = Mock(bytes_of=int, host_blocks=lambda count, _: torch.empty(count, BLOCK_BYTES, dtype=torch.uint8))
         blocks = CommonBlocks(self.store, BLOCK_BYTES, False, 0, 1, lambda numbers: numbers)
@@ -425,6 +428,63 @@ class FullPool(World):
     def cached_contexts(self) -> str:
         found = self.contexts.items()
         return "".join(name for name, each in found if self.lookups.cached_blocks(array("q", each), (None, None)) == 2)
+
+
+class IdleReplica(FullPool):
+    """Its pool has space for 12 blocks, and the prefix of an own request in the first two."""
+
+    def __init__(self) -> None:
+        super().__init__(12)
+        self.tree, self.own = self.promoter._tree, [1] * 2 * BLOCK
+        self.compute(self.own)
+
+    def compute(self, tokens: list[int]) -> None:
+        key = PromoteReq(array("q", tokens), None, None, 0, []).key
+        assert insertion.insert_copies(self.tree, self.tree.token_to_kv_pool_allocator, key, 0, lambda *_: None)
+
+    def promote_ahead(self, tokens: list[int]) -> None:
+        self.put(tokens)
+        self.promoter.apply(replace(self.lookups.find(tokenized("x", [*tokens, 1]), "old"), ahead=True))
+
+    def cached_blocks(self, *contexts: list[int]) -> list[int]:
+        return [self.lookups.cached_blocks(array("q", each), (None, None)) for each in contexts]
+
+
+needs_leaf_eviction = pytest.mark.skipif(not kv_api.CAN_EVICT_LEAVES, reason=f"{NOT_APPLICABLE}SGLang chooses alone")
+
+
+@needs_leaf_eviction
+@pytest.mark.parametrize("backend", ["rust", "python"])
+def test_kv_that_was_promoted_ahead_is_evicted_before_older_prefixes(monkeypatch, backend):
+    monkeypatch.setenv("SGLANG_UNIFIED_RADIX_TREE_CORE_BACKEND", backend)
+    world = IdleReplica()
+    one, branch, behind_own = [2] * 3 * BLOCK, [2] * BLOCK + [3] * BLOCK, world.own + [4] * BLOCK
+    for tokens in (one[: 2 * BLOCK], branch, behind_own, one):
+        world.promote_ahead(tokens)
+    assert world.cached_blocks(world.own, one, branch, behind_own) == [2, 3, 2, 3]
+    world.compute([5] * 6 * BLOCK)
+    assert world.cached_blocks(world.own, one, branch, behind_own) == [2, 3, 2, 2], "only what is needed"
+    world.compute([6] * 4 * BLOCK)
+    assert world.cached_blocks(world.own, one, branch, behind_own) == [2, 0, 0, 2]
+    world.compute([7] * BLOCK)
+    assert world.promoter.free_tokens() == 12 * BLOCK and "_evict_components" not in vars(world.tree)
+
+
+@needs_leaf_eviction
+@pytest.mark.parametrize("backend", ["rust", "python"])
+@pytest.mark.parametrize("use", ["running", "finished"])
+def test_kv_that_was_promoted_ahead_counts_as_any_prefix_once_a_request_has_used_it(monkeypatch, backend, use):
+    monkeypatch.setenv("SGLANG_UNIFIED_RADIX_TREE_CORE_BACKEND", backend)
+    world, resumed = IdleReplica(), [2] * 3 * BLOCK
+    world.promote_ahead(resumed)
+    with ExitStack() as locks:
+        if use == "running":
+            world.promoter._lock(PromoteReq(array("q", resumed), None, None, 0, []).key, locks)
+        else:
+            world.compute(resumed + [3] * BLOCK)
+        world.compute([5] * 8 * BLOCK)
+    assert world.cached_blocks(world.own, resumed) == [0, 3]
+    assert world.promoter.free_tokens() == 12 * BLOCK
 
 
 def test_an_order_does_not_evict_the_kv_of_an_earlier_order_of_its_round():

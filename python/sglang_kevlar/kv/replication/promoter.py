@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -19,12 +19,14 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.kv.common.insertion import insert_copies
 from sglang_kevlar.kv.common.keys import checkpoint_keys
 from sglang_kevlar.kv.common.request_context import tokens_of
+from sglang_kevlar.kv.replication.ahead_prefixes import AheadPrefixes
 from sglang_kevlar.kv.replication.common_blocks import CommonBlocks, Reserved
 from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.payoff import Payoff
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.promotion_audit import Auditor
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
+from sglang_kevlar.upstream.adapter import kv_api
 from sglang_kevlar.worker.collectives import min_over_ranks
 
 if TYPE_CHECKING:
@@ -109,6 +111,8 @@ class Promoter:
         self._tree = tree
         self._allocator = allocator if checkpoints is None else checkpoints.full_allocator
         self._standby = standby
+        #: None on a standby, whose cache has nothing else
+        self._ahead = AheadPrefixes(tree) if kv_api.CAN_EVICT_LEAVES and not standby else None
         self._counters = counters
         self.payoff = Payoff(0 if checkpoints is None else checkpoints.blocks * block)
         #: returns the resumed requests that wait in the scheduler's queue, in its order
@@ -255,10 +259,11 @@ class Promoter:
             assert at == len(slots)
 
         key = promote.key[: cached + blocks * self._block if checkpoint is None else promote.checkpoints[0]]
-        if self.checkpoints is not None:
-            copied = self.checkpoints.insert(key, cached, write, checkpoint)
-        else:
-            # Even the rest of one block is written, because the next round can only continue after a whole block.
-            copied = insert_copies(self._tree, self._allocator, key, cached, write)
+        with self._ahead.inserting(key) if promote.ahead and self._ahead is not None else nullcontext():
+            if self.checkpoints is not None:
+                copied = self.checkpoints.insert(key, cached, write, checkpoint)
+            else:
+                # Even the rest of one block is written, because the next round can only continue after a whole block.
+                copied = insert_copies(self._tree, self._allocator, key, cached, write)
         self._counters.promoted_tokens += copied
         self._counters.promoted_ahead_tokens += copied if promote.ahead else 0

@@ -11,11 +11,15 @@ if TYPE_CHECKING:
     import torch
 
 EVICTIONS = ("evict", "evict_for_alloc")
+#: The tree of 0.5.21 does not show whether a node is a leaf.
+CAN_EVICT_LEAVES = False
 #: In 0.5.21, a chunked prefill that skips insertion does not advance.
 CAN_SKIP_INSERTION = not IS_0_5_21
 DESCRIBES_POOLS = False
 TRAITS = newest.TRAITS
 trait = newest.trait
+before_evictions = newest.before_evictions
+unused_leaf = newest.unused_leaf
 
 
 def cached_prefix(req: Any) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -9,6 +10,8 @@ if TYPE_CHECKING:
 
 #: the methods of the tree that evict; the first argument of each says how much
 EVICTIONS = ("evict", "evict_for_alloc", "evict_pool_shortfalls", "evict_until", "reclaim_jointly")
+#: whether `before_evictions` and `unused_leaf` work
+CAN_EVICT_LEAVES = True
 #: whether `fields_to_skip_insertion` works, also for a chunked prefill
 CAN_SKIP_INSERTION = True
 #: whether pools other than those of plain attention describe their buffers (``get_device_pool_infos``)
@@ -57,6 +60,46 @@ def evict(tree: Any, tokens: int = 0, window_tokens: int = 0, states: int = 0) -
 
     windows = dict.fromkeys(tree._window_sub_pools_by_slot().values(), window_tokens) if window_tokens else {}
     tree.evict(EvictParams(num_tokens=tokens, window_num_tokens=windows, mamba_num=states))
+
+
+def before_evictions(
+    tree: Any, evict_first: Callable[[Callable[[], bool], Callable[[int], bool]], None]
+) -> Callable[[], None]:
+    """Call ``evict_first(is_short, evict_leaf)`` before the tree chooses what to evict. Returns what ends that.
+
+    ``is_short()``: whether more slots of full attention must be freed. ``evict_leaf(node)`` takes an `unused_leaf`, and
+    returns whether its slots were freed.
+    """
+    from sglang.srt.mem_cache.unified_cache.components import ComponentType
+
+    evict_components, full = tree._evict_components, ComponentType.FULL
+
+    def evict_in_order(request_by_type: dict[Any, int], tracker: dict[Any, int], **options: Any) -> None:
+        def evict_leaf(node: int) -> bool:
+            freed = tracker[full]
+            tree._evict_leaf_with_backup(node, tracker)
+            return tracker[full] > freed
+
+        evict_first(lambda: tracker[full] < request_by_type[full], evict_leaf)
+        evict_components(request_by_type, tracker, **options)
+
+    tree._evict_components = evict_in_order
+    return lambda: delattr(tree, "_evict_components")
+
+
+def unused_leaf(tree: Any, key: Any, first: int) -> int | None:
+    """The last node of ``key``, if it can be evicted, and has only tokens of ``key`` from position ``first`` on."""
+    matched, node, _ = tree.tree_core.match_full_device_prefix(key)
+    if matched <= first:
+        return None
+    (path,) = tree.tree_core.collect_path_info([node])
+    if path[-1].num_children or path[-1].path_start < first or path[-1].path_end > matched:
+        return None
+    # The tree does not show its locks. A further lock on a locked node protects no further tokens.
+    evictable, lock = tree.evictable_size(), tree.inc_lock_ref(node)
+    was_locked = tree.evictable_size() == evictable
+    tree.dec_lock_ref(node, lock.to_dec_params())
+    return None if was_locked else int(node)
 
 
 def tokens_asked_for(amount: Any) -> int:
