@@ -160,9 +160,7 @@ class Exporter:
         if not is_decode:
             self._running.update({id(req): req for req in batch.reqs})
         if is_due:
-            self._complete_own_copy()
-        if is_due and len(self._running) > len(batch.reqs):
-            self._collect_finished()
+            self._follow_finished(len(batch.reqs))
         if (link := self._current_link()) is not None:
             # Checkpoints go first, because SGLang soon overwrites them.
             if self._checkpoints is not None:
@@ -181,8 +179,7 @@ class Exporter:
 
     def idle(self) -> None:
         started = time.thread_time()
-        self._complete_own_copy()
-        self._collect_finished()
+        self._follow_finished(0)
         self._has_backlog = self._is_decoding = False
         self._counters.running_tokens = self._counters.covered_tokens = 0
         if (link := self._current_link()) is not None:
@@ -344,6 +341,13 @@ class Exporter:
 
     # -- finished requests
 
+    def _follow_finished(self, batch_size: int) -> None:
+        # The backfill gets to a sequence one call later, when its last blocks have gone to both stores in one export.
+        if self._backfill is not None:
+            self._backfill.advance(() if self._checkpoints else self._finished)
+        if len(self._running) > batch_size:
+            self._collect_finished()
+
     def _collect_finished(self) -> None:
         """Finished requests are in the radix tree. Their unsent KV is copied from there."""
         # A request without KV was retracted and comes back with a prefill, or was aborted without a result.
@@ -380,11 +384,6 @@ class Exporter:
                 self._counters.dropped_tokens += len(oldest.tokens)
         if self._link is not None:
             self._behind.append(sequence)
-
-    def _complete_own_copy(self) -> None:
-        """Before `_collect_finished`: a sequence's last blocks go to both stores at once, in the export after that."""
-        if self._backfill is not None:
-            self._backfill.advance(() if self._checkpoints else self._finished)
 
     def _current_link(self) -> ShadowLink | None:
         link = self._sender.link
