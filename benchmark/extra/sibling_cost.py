@@ -28,6 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "test"))
 import aiohttp
 
 import report
+from kevlar_testing import warm
 from kevlar_testing.e2e.pods import MODEL_NAME, KevlarPod, running_pods, running_siblings, wait_for_kv_holder
 from options import parse_with_quick
 from servers import cpu_seconds, exit_on_sigterm, make_model
@@ -100,6 +101,7 @@ def start_and_measure(setup: str, args: argparse.Namespace, folder: Path) -> dic
         if args.before is None:
             others = stack.enter_context(running_pods(KevlarPod, 3, args.model, folder, env=PACE))
         else:
+            env[warm.BROKEN] = ""  # the planted faults import this checkout's modules
             older = env | {"PYTHONPATH": str(args.before / "python")}
             others = stack.enter_context(running_siblings(args.pods, args.model, folder / "before", env=older))
         siblings = stack.enter_context(running_siblings(args.pods, args.model, folder, env=env))
