@@ -68,6 +68,8 @@ def _siblings(siblings: Json | None) -> list[str]:
     for verb in ("borrowing", "lending"):
         if reason := siblings[f"why_not_{verb}"]:
             lines.append(f"this server is not {verb}: {_cell(reason, 200)}")
+    if reason := siblings.get("why_no_kv_holder"):
+        lines.append(f"no sibling holds this server's KV: {_cell(reason, 200)}")
     return ["", *lines]
 
 

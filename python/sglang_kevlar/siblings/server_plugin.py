@@ -250,11 +250,23 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             "listed": len(self._source.neighbours.listed),
             "why_not_borrowing": self._why_not_borrow() or None,
             "why_not_lending": self._lender.why_not() or None,
+            "why_no_kv_holder": self._why_no_kv_holder() or None,
             "borrows_from": linked,
             "lends_to": [{"name": name, "requests": requests} for name, requests in sorted(lent.items())],
             "unused": [{"address": address, "reason": rejections[address].reason} for address in unused],
         }
         return {"siblings": siblings}
+
+    def _why_no_kv_holder(self) -> str:
+        """Why a running replica's KV is only in this server, although a sibling should get it."""
+        groups = self._failover.groups
+        for group, channel in groups.channels.items() if self._exchanges_kv() else ():
+            if groups.shadow_holder(group) is None:
+                chosen = self._kv.holder_for(channel)
+                if chosen is None:
+                    return "no sibling has a store that this server can reach and use"
+                return f"the store of {chosen.place.name} takes no KV"
+        return ""
 
     def _describe(self, sibling: Sibling) -> dict[str, Any]:
         groups = self._failover.groups
