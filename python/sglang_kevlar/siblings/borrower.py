@@ -41,9 +41,11 @@ logger = logging.getLogger(__name__)
 
 #: how long a sibling gets no request after it has returned one for lack of capacity
 FULL_BACKOFF_S = 1.0
-#: A request stays at home once it has left lenders so often, or so many of them have failed under it. It
+#: A request stays at home once it has been moved so often, or so many lenders have failed under it. It
 #: may need what no offer shows, such as a slot for its adapter, and each return restarts its --hold-timeout.
 MAX_RETURNS, MAX_LOST_LENDERS = 12, 2
+#: Clients choose their requests' ids, and a `Need` is sent often. A loan with a longer id counts as having no home.
+MAX_LISTED_ID_CHARS = 512
 
 
 class Borrower(Borrowing, RequestHooks):
@@ -170,9 +172,8 @@ class Borrower(Borrowing, RequestHooks):
 
     def _has_tried_too_often(self, request: InFlight) -> bool:
         entry, siblings = request.entry, self._source.table.groups
-        on_lenders = [strike for strike in entry.strikes if strike.incident.group in siblings]
-        lost_lenders = sum(strike.is_counted for strike in on_lenders)
-        return entry.moves + len(on_lenders) >= MAX_RETURNS or lost_lenders >= MAX_LOST_LENDERS
+        lost_lenders = sum(strike.is_counted and strike.incident.group in siblings for strike in entry.strikes)
+        return entry.moves + entry.redirects >= MAX_RETURNS or lost_lenders >= MAX_LOST_LENDERS
 
     def is_suspect(self, request: InFlight) -> bool:
         """A request is not kept from its router for a server that has gone, unless it was in another failure too.
@@ -390,7 +391,8 @@ class Borrower(Borrowing, RequestHooks):
             return []
         healthy = [load for load in self._groups.router.groups.values() if not load.lifecycle.suspicions]
         requests = self._dispatcher.requests_on(sibling.id, sibling.epoch)
-        return [each.attempt.wire_rid for each in requests if self._may_go_home(each, healthy)]
+        wire_rids = (each.attempt.wire_rid for each in requests if self._may_go_home(each, healthy))
+        return [wire_rid for wire_rid in wire_rids if len(wire_rid) <= MAX_LISTED_ID_CHARS]
 
     def _may_go_home(self, request: InFlight, own: Sequence[GroupLoad]) -> bool:
         if any(strike.incident.verdict is Verdict.REPLICA for strike in request.entry.strikes):
