@@ -191,8 +191,8 @@ class Strike:
     @property
     def is_open(self) -> bool:
         """Whether the request may yet be found to have caused the incident."""
-        is_charged = self.charge is not None and self.incident.verdict is Verdict.REQUEST
-        return is_charged or self.incident.verdict is Verdict.OPEN
+        is_identified = self.charge is not None and self.incident.identified is not None
+        return self.incident.verdict is (Verdict.REQUEST if is_identified else Verdict.OPEN)
 
     @property
     def is_evidence(self) -> bool:
