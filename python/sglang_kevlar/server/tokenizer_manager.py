@@ -56,7 +56,7 @@ from sglang_kevlar.runtime.monitor.channels import sending_together
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.runtime.processes.shutdown import Stage
-from sglang_kevlar.server import large_batches, schema_cache, thread_pools
+from sglang_kevlar.server import large_batches, request_ids, schema_cache, thread_pools
 from sglang_kevlar.server.admin_mixin import AdminMixin, probed_group
 from sglang_kevlar.server.attribution_line import AttributionLine
 from sglang_kevlar.server.body_limit import body_length
@@ -291,6 +291,8 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         if outcome is not None and (progress := outcome.kept or outcome.carried) is not None:
             progress.name(obj)
         call = self.calls.begins(obj.rid)
+        if outcome is not None and obj.rid is None:
+            obj.rid = request_ids.traced_rid(outcome.path, outcome.headers)
         call.constraint = constraint
         _current_call.set(call)
         stream = self._watched(super().generate_request(obj, request), obj, outcome, has_checks=constraint is not None)

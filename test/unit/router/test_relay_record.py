@@ -58,14 +58,15 @@ def typed_events(delta: str, last: str) -> list[bytes]:
     return [*deltas, sse.encode({"type": last}, last)]
 
 
+GENERATED = [*(token_event(n + 1, n, n == TOKENS - 1) for n in range(TOKENS)), sse.DONE]
 EVENTS = {
+    "/generate": GENERATED,
     CHAT: chat_events(),
     "/v1/completions": [*(sse.encode({"choices": [{"text": f" {n}"}]}) for n in range(TOKENS)), sse.DONE],
     "/v1/messages": typed_events("content_block_delta", "message_stop"),
     "/v1/responses": typed_events("response.output_text.delta", "response.completed"),
     "/api/chat": [b'{"n": %d, "done": %b}\n' % (n, b"true" if n == TOKENS else b"false") for n in range(TOKENS + 1)],
 }
-GENERATED = [*(token_event(n + 1, n, n == TOKENS - 1) for n in range(TOKENS)), sse.DONE]
 
 
 @dataclass
@@ -170,14 +171,6 @@ async def test_a_stream_survives_two_pods_in_turn_unchanged_and_unmarked(path, m
     assert not {RECORD, RESUME, UNPROTECTED} & set(response.headers)
     assert reported == [(3, 97), (3, 97)]
     assert any(copied) or path == "/api/chat"
-
-
-async def test_generate_reports_the_counts_of_the_pods_that_resumed_it():
-    async with fleet(*in_turn(Pod(GENERATED, 20), Pod(GENERATED, 40), Pod(GENERATED))) as (ours, _):
-        response = await ours.ask("/generate", count_to(TOKENS))
-    *_, last, _ = sse.decode(response.body)
-    assert tokens_of(response) == [*range(1, TOKENS + 1)]
-    assert last["meta_info"]["kevlar"] == {"redirects": 2, "recomputed_tokens": 6}
 
 
 @pytest.mark.parametrize(

@@ -35,12 +35,14 @@ from sglang.srt.runtime_context import get_serving  # isort: skip
 from sglang.srt.utils import auth  # isort: skip
 
 from sglang_kevlar.config.plan import Unparsed
+from sglang_kevlar.core import carried_record
 from sglang_kevlar.router.relay import route_table
 from sglang_kevlar.router.relay.standalone import keys, sglang_routes
 from sglang_kevlar.router.relay.standalone.flags import HttpArgs
 from sglang_kevlar.router.token_mode import middleware, mode_rules, reload, tokenizer_probe
 from sglang_kevlar.router.token_mode.resume.hooks import ExternalWorkerHooks
 from sglang_kevlar.router.token_mode.resume.messages import WorkerFieldsOutput
+from sglang_kevlar.router.workers import settings as worker_settings
 from sglang_kevlar.router.workers.server_info import fields_of
 from sglang_kevlar.router.workers.table import WorkerAddress
 from sglang_kevlar.server import error_formats
@@ -230,6 +232,19 @@ async def test_later_release_and_its_new_setting_are_reported(caplog, flags):
         assert (response.headers["x-kevlar-sglang-version"], response.headers[MODE]) == (version("sglang"), "token")
         for said in (ours.side.status(ours.relay.modes)["unprotected"]["other_release"], caplog.text):
             assert "SGLang 9.0.0" in said and "brand_new" in said and "unset" not in said
+
+
+@pytest.mark.io
+async def test_pods_that_write_records_stay_in_token_mode_and_relayed_streams_ask_for_one():
+    offer = {carried_record.OFFER_FIELD: carried_record.VERSION}
+    async with worker(respond_json, **offer) as pod, frontend(pod, unread=Unparsed(chat="no template")) as ours:
+        await ours.side.joins(WorkerAddress(url=pod.url), INFO | offer | {"version": version("sglang")})
+        ours.side.follow_workers()
+        parsed = await ours.ask("/generate", REQUESTS["/generate"])
+        relayed = await ours.ask("/v1/chat/completions", {"model": "m", "messages": MESSAGES, "stream": True})
+    assert (parsed.headers[MODE], relayed.headers[MODE]) == ("token", "relay")
+    assert carried_record.RECORD_HEADER.decode() in pod.asked[-1].headers
+    assert worker_settings.unknown(offer, ()) == []
 
 
 @pytest.mark.io

@@ -273,7 +273,7 @@ class RelayAttempt(ChannelTask):
             return None
         if record is not None and self._response.has_started:
             record.on_counts = migration.counts_reader()
-            return migration.marked_events if stream.path == NATIVE_PATH else None
+            return None  # the worker itself writes the counts into ``meta_info``
         read_usage = migration.reader(stream.path, stream.request)
 
         def read_and_mark(events: bytes) -> bytes:

@@ -47,8 +47,6 @@ class MigrationReport:
         self._later: dict[object, int] = {}
         #: whether that request reports its cached tokens by its end, at the latest
         self._will_report = False
-        #: whether the stream resumes from its record, so that its events have the usage of the first worker
-        self._is_from_record = False
         #: when the client got its next token; None until then
         self._resumed_at: float | None = None
         self._last_output_at: float | None = None
@@ -77,12 +75,11 @@ class MigrationReport:
 
     def counts_reader(self) -> Callable[[int, int], None]:
         """A function for the recomputed and restored tokens that a worker reports when it resumes from a record."""
-        self._will_report = self._is_from_record = True
+        self._will_report = True
 
         def read(recomputed: int, restored: int) -> None:
             tokens, cached = self._usage  # each choice reports its own
             self._usage = PromptUsage(tokens + recomputed + restored, (cached or 0) + restored)
-            self._entry.recomputed_tokens += recomputed
             self._close_if_complete()
 
         return read
@@ -104,9 +101,7 @@ class MigrationReport:
             return data
         for choice in filter(None, choices):
             counts = {"redirects": self._redirects}
-            if self._is_from_record:
-                counts["recomputed_tokens"] = self._entry.recomputed_tokens
-            elif (usage := prompt_usage.of_meta_info(choice["meta_info"])) and usage.recomputed is not None:
+            if (usage := prompt_usage.of_meta_info(choice["meta_info"])) and usage.recomputed is not None:
                 counts["recomputed_tokens"] = usage.recomputed if self._is_counted else 0
             response_marks.in_meta_info(choice["meta_info"], counts)
         return msgspec.json.encode(response)

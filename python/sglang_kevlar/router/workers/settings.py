@@ -13,6 +13,7 @@ from typing import Any
 
 from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.config.support_matrix import option
+from sglang_kevlar.core.carried_record import OFFER_FIELD
 
 _NAMESPACES = ("serving", "model", "mm", "lora", "exec.features")
 #: Settings in other namespaces that are adopted too.
@@ -76,7 +77,7 @@ _NO_SETTINGS = frozenset(
     status version frontend launch_command internal_states kv_events startup_time max_total_num_tokens max_req_len
     max_req_input_len prefill_answers_alone supports_inline_system supports_mistral_common_thinking
     """.split()  # noqa: SIM905 - as a literal it would take a line for each name
-)
+) | {OFFER_FIELD}
 
 
 def taken(namespaces: Mapping[str, str]) -> list[str]:

@@ -47,8 +47,10 @@ async def probe(worker: Worker, settings: ResumeSettings) -> None:
         return
     settings.probed = facts
     if facts.info.get("reasoning_parser") and not (settings.reasoning_markers or settings.output_format):
-        logger.warning(
-            "The reasoning markers of %s (--reasoning-parser %s) are unknown. Relayed chats resume only by replay.",
+        logger.log(
+            logging.INFO if facts.writes_records else logging.WARNING,
+            "The reasoning markers of %s (--reasoning-parser %s) are unknown. Relayed chats resume only by replay, "
+            "unless they have a record.",
             *(facts.served_name, facts.info["reasoning_parser"]),
         )
 

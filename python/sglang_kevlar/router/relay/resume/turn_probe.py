@@ -65,9 +65,10 @@ async def resumes_calls(worker: Worker, options: Mapping[str, Any], output: Outp
             if isinstance(error, WorkerRefusedError) and error.is_busy:
                 raise
             failure = failure or error
-    logger.warning(
+    logger.log(
+        logging.INFO if worker.facts.writes_records else logging.WARNING,
         "A sample tool call of %s (--tool-call-parser %s) did not resume: %s. Relayed tool calls resume only by "
-        "replay; consider --hold-tool-calls.",
+        "replay, unless they have a record; consider --hold-tool-calls.",
         *(worker.facts.served_name, parser, failure),
     )
     return False
