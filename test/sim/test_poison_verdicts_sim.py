@@ -7,14 +7,18 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
-from kevlar_testing.sim.controllers_replica import Job, Poison
+from kevlar_testing.sim import siblings_fleet
+from kevlar_testing.sim.controllers_replica import Job, Poison, Replica
 from kevlar_testing.sim.faulty_pods import break_pod, repair_pod
 from kevlar_testing.sim.siblings_fleet import NO_RETRIES, REACTION_S, SMG, ClientRequest, Fleet, play_fleet
 from kevlar_testing.sim.siblings_pod import Pod
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.blame import MAX_SECOND_OPINION_WAIT_S
 from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.feature_switches import SAFE_MODE_CRASHES
+from sglang_kevlar.core.heartbeat import Observation, Phase
 
 pytestmark = pytest.mark.gate
 slow = pytest.mark.slow
@@ -153,6 +157,30 @@ def test_a_borrower_checks_what_a_faulty_lender_says(fault: Poison) -> None:
         assert not has_convicted(borrower) and not has_convicted(lender)
 
     play_fleet(scenario, router=NO_RETRIES)
+
+
+@pytest.mark.parametrize(("process", "leaves"), [("detokenizer", True), ("rank0", False)])
+def test_a_loan_without_a_token_waits_for_the_verdict_on_a_hung_rank_but_not_on_a_hung_detokenizer(
+    process: str, leaves: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(fleet: Fleet) -> None:
+        def observe(replica: Replica, seen: Observation) -> None:
+            if seen.beats:
+                seen = Observation({process: replace(seen.beats["rank0"], phase=phase)})
+            Pod.observe(lender, replica, seen)
+
+        borrower, lender = await start(fleet, 2)
+        phase = Phase.DETOKENIZE if process == "detokenizer" else Phase.FORWARD
+        lender.observe = observe
+        borrower.kill_rank()
+        fleet.send(request := fleet.new_request(4, 4000), borrower)
+        await fleet.until(lambda: fleet.loans, "the request is lent")
+        lender.stall(20)
+        await end_of(fleet, request)
+        assert (request.error, request.longest_wait_s < 10) == ("", leaves)
+
+    monkeypatch.setattr(siblings_fleet, "HANG_TIMEOUT_S", KevlarArgs().hang_timeout)
+    play_fleet(scenario)
 
 
 # ---- real poison

@@ -425,6 +425,8 @@ class Borrower(Borrowing, RequestHooks):
             if (channel := sibling.channel) is None or not sibling.offer.is_stalled:
                 continue
             relief = self._reliefs[channel] = before.get(channel) or StallRelief(channel, self._dispatcher, now)
+            if sibling.offer.is_detokenizer_stalled:
+                relief.stall = relief.stall._replace(site="detokenizer")
             if self._groups.is_borrowing():
                 requests = self._dispatcher.requests_on(sibling.id, sibling.epoch)
                 going = [each for each in requests if relief.may_leave(each) and self._is_only_drained_away(each)]

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.capacity import Capacity
+from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
@@ -211,6 +212,7 @@ class Lender(RequestHooks):
             tokens=used_tokens + self._capacity(replica).spare_tokens if self._takes_requests(replica) else 0,
             takes_new_requests=not self._streams_wait(),
             is_stalled=_makes_no_progress(replica),
+            is_detokenizer_stalled=Symptom.DETOKENIZER_STALLED in replica.watch.symptoms,
             quiet_s=replica.watch.quiet.reported_s(clock.monotonic()),
             takes_kv=replica.features_off.isdisjoint(("kv-replication", "kv-promotion")),
         )

@@ -148,6 +148,8 @@ class Offer(msgspec.Struct, frozen=True, tag="offer"):
     #: False while streams wait for capacity
     takes_new_requests: bool = False
     is_stalled: bool = False
+    #: whether that stall is its detokenizer's
+    is_detokenizer_stalled: bool = False
     #: `QuietTime.reported_s` of the replica
     quiet_s: Count = 0
     #: whether the replica's stores take KV
