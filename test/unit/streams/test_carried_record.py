@@ -27,10 +27,11 @@ from sglang_kevlar.core.carried_record import (
 )
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.server.body_limit import BodyLimit
 from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.keep_alive import filler_for
 from sglang_kevlar.streams.carried import lines
-from sglang_kevlar.streams.carried.lines import BadRecordError, Lines, Stamp, request_digest
+from sglang_kevlar.streams.carried.lines import BadRecordError, Lines, request_digest
 
 pytestmark = pytest.mark.gate
 
@@ -237,6 +238,26 @@ def test_full_queue_refuses_a_resumed_request_as_any_other(pod: ScriptedPod, mon
     assert response.status_code == 503 and RESUME_HEADER.decode() not in response.headers
 
 
+def test_known_poison_request_is_refused_with_a_record_too(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
+    cut = cut_of(pod)
+    monkeypatch.setattr(pod.manager.failover.dispatcher.judge.convicted, "find", lambda _: "It was poison.")
+    assert "It was poison" in cut.post(pod.url).text and pod.requests == []
+
+
+def test_body_limit_applies_to_the_body_and_not_to_the_record(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cut, call = cut_of(pod), BodyLimit.__call__
+
+    async def limited(limit: BodyLimit, *arguments: Any) -> None:
+        monkeypatch.setattr(limit, "most", 300)
+        await call(limit, *arguments)
+
+    monkeypatch.setattr(BodyLimit, "__call__", limited)
+    assert len(cut.record) > 300 and cut.post(pod.url).status_code == 200
+    assert cut.post(pod.url, body={**cut.body, "rid": "r" * 300}).status_code == 413
+
+
 def test_record_resumes_only_one_stream_at_a_time(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
     cut = cut_of(pod)
     with httpx.stream("POST", pod.url + cut.path, **cut.request(body={**cut.body, "max_tokens": 1500})):
@@ -248,7 +269,7 @@ def test_record_resumes_only_one_stream_at_a_time(pod: ScriptedPod, monkeypatch:
 
 async def test_record_of_another_cluster_is_refused() -> None:
     record = Lines(KEY).write(["a"], 0.0)
-    assert (await Lines(KEY).read(record))[0] == "a"
+    assert (await Lines(KEY).read(record)).draws == ["a"]
     with pytest.raises(BadRecordError, match="cluster key"):
         await Lines(b"x" * 40).read(record)
 
@@ -260,8 +281,7 @@ async def test_record_expires_after_its_last_line_and_not_after_its_first(monkey
         record += writer.write(["a"], elapsed_s)
     for clock_ahead_s in (-600, 600):
         monkeypatch.setattr(time, "time", lambda ahead_s=clock_ahead_s: start + 10 * 3600 + ahead_s)
-        items = await Lines(KEY).read(record)
-        assert sum(isinstance(item, Stamp) for item in items) == 10 * 60
+        assert len((await Lines(KEY).read(record)).draws) == 10 * 180
     monkeypatch.setattr(time, "time", lambda: start + 11 * 3600)
     with pytest.raises(BadRecordError, match="expired"):
         await Lines(KEY).read(record)

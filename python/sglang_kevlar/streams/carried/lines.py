@@ -12,6 +12,7 @@ import hmac
 import io
 import time
 from binascii import b2a_base64
+from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 import msgspec
@@ -34,7 +35,7 @@ STAMP_INTERVAL_S = 60.0
 KEEP_ALIVE_RESERVE_BYTES = 1 << 20
 #: So much of a record is verified, and so many lines are decoded, in one event loop iteration. Each takes about 1 ms.
 BYTES_PER_ITERATION = 512 << 10
-LINES_PER_ITERATION = 1000
+LINES_PER_ITERATION = 500
 
 _MAC_BYTES = 12
 #: a MAC in base64, and the line break
@@ -111,6 +112,39 @@ _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(list[Item]).decode
 
 
+@dataclass
+class History:
+    """What earlier servers have recorded of a response."""
+
+    binding: Binding | None = None
+    #: by the request's number
+    origins: dict[int, Origin] = field(default_factory=dict)
+    #: the messages of each `Output`, each with the number of its request
+    outputs: list[list[tuple[int, Text | bytes]]] = field(default_factory=list)
+    #: by index in ``outputs``; see `Output.times`
+    times: dict[int, dict[str, float]] = field(default_factory=dict)
+    draws: list[str | float] = field(default_factory=list)
+    #: the last `Stamp`
+    stamped_at: float = 0.0
+
+    def add(self, item: Item) -> None:
+        match item:
+            case tuple():
+                self.outputs.append([(0, Text(*item))])
+            case Output():
+                if item.times is not None:
+                    self.times[len(self.outputs)] = item.times
+                self.outputs.append([(item.request, message) for message in item.messages])
+            case Origin():
+                self.origins[item.request] = item
+            case Binding():
+                self.binding = item
+            case Stamp():
+                self.stamped_at = item.time
+            case _:
+                self.draws.append(item)
+
+
 class Lines:
     """The lines of one record."""
 
@@ -141,8 +175,8 @@ class Lines:
         self._end = b2a_base64(self._mac.digest())
         return start + self._end
 
-    async def read(self, record: bytes | bytearray) -> list[Item]:
-        """Verify the lines of earlier servers, and return their items. Call before `write`. Raises BadRecordError."""
+    async def read(self, record: bytes | bytearray) -> History:
+        """Verify and decode the lines of earlier servers. Call before `write`. Raises BadRecordError."""
         record = record.replace(KEEP_ALIVE_LINE, b"")
         signed = memoryview(record)[:-_END_BYTES]
         for begin in range(0, len(signed), BYTES_PER_ITERATION):
@@ -151,20 +185,19 @@ class Lines:
         self._end, self._size = b2a_base64(self._mac.digest()), len(record)
         if not hmac.compare_digest(self._end, record[-_END_BYTES:]):
             raise BadRecordError("it is damaged, or was not written under this cluster key")
-        items: list[Item] = []
-        stamped_at = 0.0
+        history = History()
         for number, line in enumerate(io.BytesIO(record), 1):
             try:
-                items += _decode(line[len(LINE_START) : -_END_BYTES])
+                items = _decode(line[len(LINE_START) : -_END_BYTES])
             except msgspec.MsgspecError as error:
                 raise BadRecordError(f"another release has written it: {error}") from None
-            if isinstance(items[-1], Stamp):
-                stamped_at = items[-1].time
+            for item in items:
+                history.add(item)
             if number % LINES_PER_ITERATION == 0:
                 await asyncio.sleep(0)
-        if abs(age_s := time.time() - stamped_at) > MAX_AGE_S:
+        if abs(age_s := time.time() - history.stamped_at) > MAX_AGE_S:
             raise BadRecordError(f"it has expired: by this server's clock it is {age_s:.0f} s old")
-        return items
+        return history
 
 
 def request_digest(path: str, query: bytes, body: bytes) -> bytes:

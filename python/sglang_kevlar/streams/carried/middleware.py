@@ -28,7 +28,7 @@ from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.midstream_errors import is_stream
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.streams.carried import draws
-from sglang_kevlar.streams.carried.lines import BadRecordError, Binding, Item, Lines, request_digest
+from sglang_kevlar.streams.carried.lines import BadRecordError, Binding, History, Lines, request_digest
 from sglang_kevlar.streams.carried.record import CarriedProgress, refusal
 from sglang_kevlar.streams.resumable.middleware import KEY_HEADER
 
@@ -59,7 +59,7 @@ class CarriedRecordMiddleware:
         if RESUME_HEADER not in headers:
             if not may_record:
                 return await self._app(scope, receive, send)
-            return await self._serve(scope, _Request(scope, receive), send, Lines(self._key), [], ResumePoint())
+            return await self._serve(scope, _Request(scope, receive), send, Lines(self._key), None, ResumePoint())
         try:
             if not may_record:
                 raise BadRecordError("it has another version, or the request has an Idempotency-Key")
@@ -78,24 +78,24 @@ class CarriedRecordMiddleware:
         if point.record_bytes > MAX_RECORD_BYTES:
             raise BadRecordError(f"it is larger than {MAX_RECORD_BYTES >> 20} MiB")
         lines = Lines(self._key)
-        earlier = await lines.read(await request.read_record(point.record_bytes, self._budget))
-        request.binding = binding = next(item for item in earlier if isinstance(item, Binding))
+        history = await lines.read(await request.read_record(point.record_bytes, self._budget))
+        binding = request.binding = history.binding
+        assert binding is not None, "the first line has it"
         # A resumed request goes ahead of new ones, which one record must not do for many copies of its request.
         if binding.record_id in self._resumed:
             raise BadRecordError("its stream is running here already")
         self._resumed.add(binding.record_id)
         try:
-            await self._serve(scope, request, send, lines, earlier, point)
+            await self._serve(scope, request, send, lines, history, point)
         finally:
             self._resumed.remove(binding.record_id)
 
     async def _serve(
-        self, scope: Scope, request: _Request, send: Send, lines: Lines, earlier: list[Item], point: ResumePoint
+        self, scope: Scope, request: _Request, send: Send, lines: Lines, history: History | None, point: ResumePoint
     ) -> None:
-        progress = CarriedProgress(self._failover, lines, earlier, point.event_bytes)
+        progress = CarriedProgress(self._failover, lines, history, point.event_bytes)
         # The replay's events must not be held back for a first token, because they are checked when it ends.
-        scope[SCOPE_KEY] = RequestOutcome(carried=progress, first_token=bool(earlier))
-        earlier.clear()
+        scope[SCOPE_KEY] = RequestOutcome(carried=progress, first_token=history is not None)
         request.on_new_binding = progress.bind
         draws.current.set(progress.draws)
         try:

@@ -23,7 +23,7 @@ from sglang_kevlar.server import media
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.streams.carried.draws import Draws
-from sglang_kevlar.streams.carried.lines import Binding, Item, Lines, Origin, Output, Text
+from sglang_kevlar.streams.carried.lines import Binding, History, Item, Lines, Origin, Output, Text
 from sglang_kevlar.streams.resumable import messages
 from sglang_kevlar.streams.resumable.progress import Arrived, Progress, Recorded, ReplayError, take_messages
 from sglang_kevlar.upstream.adapter import messages_api, outputs_api
@@ -66,18 +66,16 @@ class _Part:
 class CarriedProgress(Progress):
     """The record of one response. `ResumableStreamHooks` fill it, and replay the outputs of earlier servers."""
 
-    def __init__(self, failover: SglangFailover, lines: Lines, earlier: Sequence[Item], event_bytes: int) -> None:
-        """``earlier``: the items of earlier servers; none for a new request. ``event_bytes``: see `ResumePoint`."""
-        items = (Output([Text(*each)]) if isinstance(each, tuple) else each for each in earlier)
-        outputs = [each for each in items if isinstance(each, Output)]
-        self._origins = {each.request: each for each in earlier if isinstance(each, Origin)}
-        replay = [[(output.request, message) for message in output.messages] for output in outputs]
-        request_count = max(self._origins, default=0) + 1
-        super().__init__("", recorded=Recorded(replay, False, None, request_count) if earlier else None)
+    def __init__(self, failover: SglangFailover, lines: Lines, history: History | None, event_bytes: int) -> None:
+        """``history``: None for a new request. ``event_bytes``: see `ResumePoint`."""
+        super().__init__("")
+        if history is not None:
+            self.recorded = Recorded(history.outputs, False, None, max(history.origins, default=0) + 1)
         self._failover = failover
         self._lines = lines
-        #: the recorded outputs that the endpoint has not got yet, the next one last
-        self._to_replay = outputs[::-1]
+        self._history = history or History()
+        #: how many of the history's outputs the endpoint has got
+        self._replayed = 0
         #: by request id
         self._parts: dict[str, _Part] = {}
         self._numbered: list[_Part] = []
@@ -89,9 +87,9 @@ class CarriedProgress(Progress):
         self._has_begun = False
         #: whether the router has got `VOID_LINE`
         self._is_void = False
-        self.draws = Draws([each for each in earlier if isinstance(each, str | float)], self._unsent.append)
+        self.draws = Draws(self._history.draws, self._unsent.append)
         #: whether this server may resume the requests, as far as is known before the replay
-        self.is_admitted = not earlier
+        self.is_admitted = history is None
         #: how much of the events that the client has the endpoint has yet to write again
         self.unproven_bytes = event_bytes
 
@@ -117,7 +115,8 @@ class CarriedProgress(Progress):
         if self._has_begun or obj.background:
             self.unrecordable = "it runs in the background, or in several steps"
         self._has_begun = True
-        origin = self._origins.get(0) if len(self._origins) == 1 else None
+        origins = self._history.origins
+        origin = origins.get(0) if len(origins) == 1 else None
         if obj.rid is None and origin is not None and self._failover.journal.get(origin.rid) is None:
             obj.rid = origin.rid
 
@@ -128,7 +127,8 @@ class CarriedProgress(Progress):
         if request.entry.bound_to is not None:
             self.unrecordable = "only this server has its session"
         number = len(self._numbered)
-        part = _Part(number, request, self._origins.get(number), awaits_resume=number in self._origins)
+        origin = self._history.origins.get(number)
+        part = _Part(number, request, origin, awaits_resume=origin is not None)
         self._parts[request.entry.rid] = part
         self._numbered.append(part)
         return True
@@ -188,12 +188,12 @@ class CarriedProgress(Progress):
             _drop_later_tokens(output)
         # The native API shows times. They go last, so that their order does not depend on which ones a server has.
         times = {name: meta_info.pop(name) for name in [name for name in meta_info if type(meta_info[name]) is float]}
-        if self._to_replay:
-            replayed = self._to_replay.pop()
-            part.times = times = part.times if replayed.times is None else replayed.times
+        if self._replayed < len(self._history.outputs):
+            times = self._history.times.get(self._replayed, part.times)
+            self._replayed += 1
         elif self.unrecordable is None and (taken := _joined(take_messages(part.arrived, output))):
             self._unsent.append(Output(taken, part.number, None if times == part.times else times).shortened())
-            part.times = times
+        part.times = times
         meta_info.update(times)
         return output
 
@@ -216,15 +216,17 @@ class CarriedProgress(Progress):
     # ---- the replay
 
     def refusal_before_replay(self, requests: Sequence[SglangRequest]) -> Failure | None:
-        failure = self._refusal_by_limits(requests[0])
+        failure = self._refusal_of_any_request(requests[0])
         if failure is None and (why := self.unrecordable or self._difference()):
             failure = refusal(why)
         self.is_admitted = failure is None
         return failure
 
-    def _refusal_by_limits(self, request: SglangRequest) -> Failure | None:
-        """A resumed request goes ahead of those that wait, but a full queue refuses it as any other."""
+    def _refusal_of_any_request(self, request: SglangRequest) -> Failure | None:
+        """A resumed request goes ahead of those that wait, but is refused whenever a new one would be."""
         dispatcher = self._failover.dispatcher
+        if (told := dispatcher.judge.convicted.find(request.digest)) is not None:
+            return Failure(500, f"an equal request has ended a worker group. {told}", "poison")
         if len(dispatcher.waiting) >= dispatcher.args.hold_queue > 0:
             return Failure(503, "the hold queue is full (see --hold-queue)", "queue_full", RETRY_AFTER_S)
         return QUEUE_FULL if dispatcher.sheds(request.priority) else None
