@@ -36,7 +36,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from kill_busiest import is_gone, kill_worker
 
-from kevlar_testing import shared_memory
+from kevlar_testing import shared_memory, warm
 from kevlar_testing.conformance import results_table
 from kevlar_testing.conformance.results_table import Column
 from kevlar_testing.e2e.sglang_worker import SglangWorker
@@ -96,6 +96,9 @@ def adapter(models: Path) -> list[str]:
     return ["--max-lora-rank", "16", "--enable-lora", "--lora-paths", f"adapter={models / 'lora'}"]
 
 
+Process = subprocess.Popen[bytes] | warm.Process
+
+
 class Processes:
     """Starts process groups, with a log file each. `stop` kills them and removes their temporary files."""
 
@@ -103,12 +106,18 @@ class Processes:
         self._logs = logs
         self._temporary = tempfile.mkdtemp(prefix="conformance-")
         shared_memory.isolate()  # a killed SGLang leaves files there
-        self._started: list[subprocess.Popen[bytes]] = []
+        self._started: list[Process] = []
 
-    def start(self, name: str, command: list[str]) -> subprocess.Popen[bytes]:
-        environment = os.environ | {"OMP_NUM_THREADS": "1", "TMPDIR": self._temporary}
+    def start(
+        self,
+        name: str,
+        command: list[str],
+        env: Mapping[str, str] = {},
+        popen: Callable[..., Process] = subprocess.Popen,
+    ) -> Process:
+        environment = os.environ | {"OMP_NUM_THREADS": "1", "TMPDIR": self._temporary, **env}
         with (self._logs / f"{name}.log").open("ab") as log:
-            process = subprocess.Popen(
+            process = popen(
                 command, stdout=log, stderr=subprocess.STDOUT, env=environment, cwd=ROOT, start_new_session=True
             )
         self._started.append(process)
@@ -220,13 +229,14 @@ def start_worker(models: Path, logs: Path, answers: Sequence[str], name: str, po
 
 
 def start_pods(processes: Processes, models: Path, logs: Path, answers: Sequence[str]) -> Workers:
+    """The pods are forked, as in `start_worker`."""
     ports = [free_port(), free_port()]
     flags = [*answers, *adapter(models), "--siblings", ",".join(f"127.0.0.1:{port}" for port in ports)]
     flags += ["--worker-groups", "1", "--next-epoch", "off"]
-    environment = ["env", f"{keys.ENVIRONMENT}={keys.generate()}"]
+    environment = {keys.ENVIRONMENT: keys.generate()}
 
     def start(name: str, port: int) -> int:
-        return processes.start(name, [*environment, *server_command(models, port, *flags)]).pid
+        return processes.start(name, server_command(models, port, *flags), environment, warm.popen).pid
 
     return Workers(logs / "workers.json", start, ports)
 
