@@ -29,9 +29,6 @@ TIE_SHARE = 0.1
 EVICTED_TURNS_SHARE = 0.25
 #: How many prefills of a conversation it costs if routers keep it on different groups. Chosen likewise.
 SPLIT_PREFILLS = 6
-#: A conversation that is new to this router may have run on a lost worker, through another router. It then costs one
-#: prefill to pass over that worker's holder.
-UNSEEN_SPLIT_SHARE = 1 / SPLIT_PREFILLS
 #: a prime, for the rendezvous hash
 HASH_MODULUS = (1 << 61) - 1
 #: A group that is this many times slower than others gets only the requests for which they have no capacity.
@@ -185,7 +182,7 @@ class Comparison:
         has_short_limit = 0 < demand.output_tokens < min(usual_steps, RESERVE_NEW_TOKENS)
         steps = demand.output_tokens if has_short_limit else usual_steps
         new_work = tail_cost(demand.context_tokens - self.cached_tokens, demand.context_tokens)
-        homes, own_work = self._homes(groups)
+        home, own_work = self._home(groups)
         split_work = ttft_weight * SPLIT_PREFILLS * traffic.foreign_share * own_work
 
         for load, work in self._prefill_work().items():
@@ -209,9 +206,7 @@ class Comparison:
                 weight = ttft_weight + others + eviction_weight * (load.turnover + mean_turnover)
                 # It delays later arrivals too, of which about as many queue behind it as are ahead of it.
                 miss_s = (work - new_work) * (weight * speed.prefill_token_s + ttft_weight * ahead_s / work)
-            split_s = split_work * speed.prefill_token_s
-            if load in homes:
-                split_s *= homes[load]
+            split_s = 0.0 if load is home else split_work * speed.prefill_token_s
 
             unpaid_s = miss_s + split_s - self.credit_s
             total_s = wait_s + prefill_s + eviction_s + batch_s + (unpaid_s if unpaid_s > 0 else 0.0)
@@ -234,32 +229,32 @@ class Comparison:
             work[load] = by_blocks[blocks]
         return work
 
-    def _homes(self, groups: Sequence[GroupLoad]) -> tuple[dict[GroupLoad, float], float]:
-        """The groups that all routers prefer for this conversation, each with the share of `Cost.split_s` that it still
-        pays, and the `tail_cost` of the conversation's own tokens. No group if there is nothing to agree on.
+    def _home(self, groups: Sequence[GroupLoad]) -> tuple[GroupLoad | None, float]:
+        """The group that all routers prefer for this conversation, by a rendezvous hash, and the `tail_cost` of the
+        conversation's own tokens. None if there is nothing to agree on.
 
-        A rendezvous hash names the home. The holder of a conversation's former home is a second one, and ``miss_s``
-        keeps the conversation on that of the two which has it.
+        A holder takes the place of the worker whose KV it has. That includes the worker's share of the hash, because
+        only another router may have seen a conversation there.
         """
         demand = self._demand
         needs_no_cache = demand.brings_kv or groups[0].lifecycle.known.worker_type == "decode"
         if needs_no_cache or not self._traffic.foreign_share:
-            return {}, 0.0
+            return None, 0.0
         position = self._traffic.first_own_block(demand.blocks, self._longest)
         if position >= len(demand.blocks):
-            return {}, 0.0
+            return None, 0.0
         key = demand.blocks[position]
         scores = [key * load.hash_seed % HASH_MODULUS for load in groups]
         best_score = max(scores)
-        holders = [
-            holder
-            for holder, blocks in self._orphaned_blocks.items()
-            if blocks > position or any(key * orphan.hash_seed % HASH_MODULUS > best_score for orphan in holder.orphans)
-        ]
-        is_unseen = self._longest <= position
-        homes = {groups[scores.index(best_score)]: UNSEEN_SPLIT_SHARE if holders and is_unseen else 0.0}
-        own_tokens = demand.context_tokens - demand.tokens_in(position)
-        return homes | dict.fromkeys(holders, 0.0), tail_cost(own_tokens, demand.context_tokens)
+        home = groups[scores.index(best_score)]
+        own_work = tail_cost(demand.context_tokens - demand.tokens_in(position), demand.context_tokens)
+        for holder, blocks in self._orphaned_blocks.items():
+            was_home = any(key * orphan.hash_seed % HASH_MODULUS > best_score for orphan in holder.orphans)
+            ran_there = blocks > max(position, self._cached_blocks[home])
+            has_moved_on = self._longest > max(position, blocks, self._cached_blocks[holder])
+            if (was_home or ran_there) and not has_moved_on and _has_room(demand, holder, self._traffic):
+                return holder, own_work
+        return home, own_work
 
     def credit_after(self, chosen: GroupLoad) -> float:
         """The prefix's credit once the request has gone to ``chosen``. A copy uses it up."""
@@ -279,6 +274,12 @@ class Comparison:
         # Some group is always less busy by chance, so the best one would earn every prefix a copy.
         accepted_s = paid.prefill_s + paid.eviction_s + paid.decode_s - statistics.median_low(elsewhere_s)
         return self.credit_s + accepted_s / (1 - self._traffic.foreign_share)
+
+
+def _has_room(demand: Demand, holder: GroupLoad, traffic: Traffic) -> bool:
+    """Of a lost worker's holder. Other routers send it their requests at the same moment, which no report shows."""
+    expected_tokens = (holder.tokens + demand.tokens) / (1 - traffic.foreign_share)
+    return not holder.is_full and not holder.excess(int(expected_tokens) - holder.tokens)
 
 
 def miss_factor(traffic: Traffic, target: GroupLoad) -> float:
@@ -367,7 +368,9 @@ def is_preferred(demand: Demand, groups: Groups, rules: Rules) -> Groups:
 
 def holds_kv(demand: Demand, groups: Groups, rules: Rules) -> Groups:
     """This outranks the cost, because recomputed KV rounds differently, and may change the rest of a response."""
-    return has_capacity(demand, [load for load in _only(demand.kv_holder, groups) if not load.lifecycle.is_slow], rules)
+    holders = [load for load in _only(demand.kv_holder, groups) if not load.lifecycle.is_slow]
+    holders = [load for load in holders if not load.orphans or _has_room(demand, load, rules.traffic)]
+    return has_capacity(demand, holders, rules)
 
 
 def in_role(demand: Demand, groups: Groups, rules: Rules) -> Groups:

@@ -116,6 +116,20 @@ def test_requests_go_to_the_holder_until_it_is_full(pods):
     in_fleet(script, pods, places=8)
 
 
+def test_a_router_leaves_room_for_the_requests_that_another_one_sends_to_the_holder():
+    async def script(fleet: Fleet) -> None:
+        fleet.share_with_another_router()
+        conversation = next(each for each in range(100) if fleet.choose(turn(each)) == 3)
+        await fleet.stop_serving(LOST)
+        stream = turn(conversation)._replace(cause=Cause.FAILOVER, kv_holder=HOLDER)
+        fleet.occupy(HOLDER, 20)
+        assert fleet.choose(stream) == HOLDER
+        fleet.occupy(HOLDER, 5)  # half of its pool
+        assert fleet.choose(stream) != HOLDER
+
+    in_fleet(script)
+
+
 def test_a_conversation_that_only_another_router_has_seen_goes_to_the_holder_of_its_home():
     async def script(fleet: Fleet) -> None:
         fleet.share_with_another_router()
