@@ -231,11 +231,7 @@ class Comparison:
 
     def _home(self, groups: Sequence[GroupLoad]) -> tuple[GroupLoad | None, float]:
         """The group that all routers prefer for this conversation, by a rendezvous hash, and the `tail_cost` of the
-        conversation's own tokens. None if there is nothing to agree on.
-
-        A holder takes the place of the worker whose KV it has. That includes the worker's share of the hash, because
-        only another router may have seen a conversation there.
-        """
+        conversation's own tokens. None if there is nothing to agree on."""
         demand = self._demand
         needs_no_cache = demand.brings_kv or groups[0].lifecycle.known.worker_type == "decode"
         if needs_no_cache or not self._traffic.foreign_share:
@@ -245,16 +241,27 @@ class Comparison:
             return None, 0.0
         key = demand.blocks[position]
         scores = [key * load.hash_seed % HASH_MODULUS for load in groups]
-        best_score = max(scores)
-        home = groups[scores.index(best_score)]
-        own_work = tail_cost(demand.context_tokens - demand.tokens_in(position), demand.context_tokens)
+        home = groups[scores.index(max(scores))]
+        own_tokens = demand.context_tokens - demand.tokens_in(position)
+        return self._holder_instead_of(home, position) or home, tail_cost(own_tokens, demand.context_tokens)
+
+    def _holder_instead_of(self, home: GroupLoad, position: int) -> GroupLoad | None:
+        """The holder of the lost worker on which the conversation ran, if it has room.
+
+        If this router has not seen the conversation there, another one may have. So a holder also takes that worker's
+        place in the hash. ``position``: that of the hash's key among the prompt's blocks.
+        """
+        key = self._demand.blocks[position]
+        home_score = key * home.hash_seed % HASH_MODULUS
+        evidence: dict[GroupLoad, tuple[int, int]] = {}
         for holder, blocks in self._orphaned_blocks.items():
-            was_home = any(key * orphan.hash_seed % HASH_MODULUS > best_score for orphan in holder.orphans)
+            score = max(key * orphan.hash_seed % HASH_MODULUS for orphan in holder.orphans)
             ran_there = blocks > max(position, self._cached_blocks[home])
             has_moved_on = self._longest > max(position, blocks, self._cached_blocks[holder])
-            if (was_home or ran_there) and not has_moved_on and _has_room(demand, holder, self._traffic):
-                return holder, own_work
-        return home, own_work
+            if (ran_there or score > home_score) and not has_moved_on:
+                evidence[holder] = max(position, blocks), score
+        best = max(evidence, key=evidence.__getitem__, default=None)
+        return best if best is not None and _has_room(self._demand, best, self._traffic) else None
 
     def credit_after(self, chosen: GroupLoad) -> float:
         """The prefix's credit once the request has gone to ``chosen``. A copy uses it up."""
@@ -277,9 +284,16 @@ class Comparison:
 
 
 def _has_room(demand: Demand, holder: GroupLoad, traffic: Traffic) -> bool:
-    """Of a lost worker's holder. Other routers send it their requests at the same moment, which no report shows."""
-    expected_tokens = (holder.tokens + demand.tokens) / (1 - traffic.foreign_share)
-    return not holder.is_full and not holder.excess(int(expected_tokens) - holder.tokens)
+    """Whether a lost worker's holder can run the request beside those that other routers send it at the same moment.
+
+    No report shows those yet, so they are taken to be like ours. A queue alone is no lack of room: it may be the burst
+    of resumes, which need no prefill.
+    """
+    foreign_per_own = traffic.foreign_share / (1 - traffic.foreign_share)
+    lacks_kv = holder.excess(demand.tokens + int(foreign_per_own * holder.tokens)) > 0
+    lacks_place = 0 < holder.places < (1 + foreign_per_own) * holder.requests + 1
+    queues_for_kv = holder.lifecycle.is_kv_full and holder.lifecycle.queued_requests > 0
+    return not (lacks_kv or lacks_place or queues_for_kv)
 
 
 def miss_factor(traffic: Traffic, target: GroupLoad) -> float:
@@ -422,9 +436,10 @@ def by_thresholds(demand: Demand, groups: Groups, rules: Rules) -> Groups:
     """sglang-router's rule, if one of its flags is given: the longest prefix wins, unless its group is much busier."""
     if rules.policy not in _FOLLOW_PREFIXES or not _has_thresholds(args := rules.args):
         return groups
-    cached = {load: load.lifecycle.prompts.matched(demand.blocks) for load in groups}
+    blocks = demand.blocks
+    cached = {load: max(load.lifecycle.prompts.matched(blocks), load.orphaned_blocks(blocks)) for load in groups}
     longest, fewest = max(cached.values()), min(load.all_requests for load in groups)
-    if longest <= (CACHE_THRESHOLD if args.cache_threshold is None else args.cache_threshold) * len(demand.blocks):
+    if longest <= (CACHE_THRESHOLD if args.cache_threshold is None else args.cache_threshold) * len(blocks):
         return groups
     margin = BALANCE_ABS_THRESHOLD if args.balance_abs_threshold is None else args.balance_abs_threshold
     factor = BALANCE_REL_THRESHOLD if args.balance_rel_threshold is None else args.balance_rel_threshold

@@ -72,13 +72,21 @@ class Fleet(World):
             self.lose(pod)
         await self.settle()
 
+    async def lose_a_shared_conversation(self) -> Demand:
+        """Returns its next turn, which the routers' hash would send to another pod than the holder."""
+        self.share_with_another_router()
+        conversation = next(each for each in range(100) if self.choose(turn(each)) == 3)
+        self.serve(turn(conversation), LOST)
+        await self.stop_serving(LOST)
+        return turn(conversation, 1)
 
-def in_fleet(script: Callable[[Fleet], Awaitable[None]], pods: int = 4, places: int = 0) -> None:
+
+def in_fleet(script: Callable[[Fleet], Awaitable[None]], pods: int = 4, places: int = 0, **flags: float) -> None:
     async def run(fleet: Fleet) -> None:
         await fleet.begin(places)
         await script(fleet)
 
-    play(run, KevlarArgs(worker_groups=pods), Fleet)
+    play(run, KevlarArgs(worker_groups=pods, **flags), Fleet)
 
 
 @pytest.mark.parametrize("pods", [4, 30])
@@ -116,16 +124,56 @@ def test_requests_go_to_the_holder_until_it_is_full(pods):
     in_fleet(script, pods, places=8)
 
 
-def test_a_router_leaves_room_for_the_requests_that_another_one_sends_to_the_holder():
+@pytest.mark.parametrize(("places", "half"), [(0, 24), (16, 8)], ids=["of its pool", "of its places"])
+def test_one_of_two_routers_fills_half_of_the_holder(places, half):
+    async def script(fleet: Fleet) -> None:
+        stream = (await fleet.lose_a_shared_conversation())._replace(cause=Cause.FAILOVER, kv_holder=HOLDER)
+        fleet.occupy(HOLDER, half - 1)
+        assert fleet.choose(stream) == HOLDER
+        fleet.occupy(HOLDER, 1)
+        assert fleet.choose(stream) != HOLDER
+
+    in_fleet(script, places=places)
+
+
+def test_an_idle_holder_has_room_for_a_context_of_most_of_its_pool():
+    async def script(fleet: Fleet) -> None:
+        next_turn = await fleet.lose_a_shared_conversation()
+        assert fleet.choose(next_turn._replace(context_tokens=POOL_TOKENS * 3 // 4)) == HOLDER
+
+    in_fleet(script)
+
+
+@pytest.mark.parametrize("is_kv_full", [False, True])
+def test_a_queue_at_the_holder_sends_a_turn_elsewhere_only_if_its_pool_is_full(is_kv_full):
+    async def script(fleet: Fleet) -> None:
+        next_turn = await fleet.lose_a_shared_conversation()
+        holder = fleet.known[HOLDER].lifecycle
+        holder.queued_requests, holder.is_kv_full = 1, is_kv_full
+        assert (fleet.choose(next_turn) != HOLDER) == is_kv_full
+
+    in_fleet(script)
+
+
+def test_next_turns_go_to_the_holder_under_the_thresholds_of_sglang_router():
+    async def script(fleet: Fleet) -> None:
+        fleet.serve(turn(0), LOST)
+        await fleet.stop_serving(LOST)
+        fleet.occupy(HOLDER, 6)
+        assert fleet.choose(turn(0, 1)) == HOLDER
+
+    in_fleet(script, cache_threshold=0.3)
+
+
+def test_after_two_losses_an_unseen_conversation_goes_to_the_holder_of_its_first_home():
     async def script(fleet: Fleet) -> None:
         fleet.share_with_another_router()
-        conversation = next(each for each in range(100) if fleet.choose(turn(each)) == 3)
-        await fleet.stop_serving(LOST)
-        stream = turn(conversation)._replace(cause=Cause.FAILOVER, kv_holder=HOLDER)
-        fleet.occupy(HOLDER, 20)
-        assert fleet.choose(stream) == HOLDER
-        fleet.occupy(HOLDER, 5)  # half of its pool
-        assert fleet.choose(stream) != HOLDER
+        homes = [fleet.choose(turn(conversation)) for conversation in range(100)]
+        holders = {0: 1, 2: 3}
+        for pod in holders:
+            await fleet.stop_serving(pod)
+        expected = [holders.get(home, home) for home in homes]
+        assert [fleet.choose(turn(conversation, 1)) for conversation in range(100)] == expected
 
     in_fleet(script)
 
