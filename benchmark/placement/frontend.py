@@ -32,7 +32,6 @@ from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.workers.monitor import FULL_KV_SHARE, POLL_INTERVAL_S
 from sglang_kevlar.router.workers.queue_signs import QueueSigns, Watch
-from sglang_kevlar.router.workers.sibling_holders import SiblingHolders
 from sglang_kevlar.router.workers.silence import RankLoad
 from sglang_kevlar.worker.queue_reporter import REPORT_INTERVAL_S
 
@@ -224,7 +223,7 @@ class Frontend(Failover[TraceRequest]):
         self._requests = 0
         groups = WorkerGroups([self._source])
         super().__init__(args, Journal(args, "replay"), groups, self, FailoverEvents(metrics), metrics)
-        self.hooks += [Partners(partners), SiblingHolders(self.groups)]
+        self.hooks.append(Partners(partners))
         self._running = asyncio.ensure_future(self.run())
 
     def submit(self, job: Job) -> None:

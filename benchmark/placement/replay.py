@@ -15,6 +15,7 @@ from placement.engine import STORE_POOLS, Engine, Gpu, Job, RadixCache
 from placement.frontend import Frontend
 from placement.traces import TRACE_BLOCK, Row, by_client
 from sglang_kevlar.core import clock
+from sglang_kevlar.router.workers.sibling_holders import SiblingHolders
 
 OURS = "SGLang-Kevlar"
 BASELINES = {"round robin": RoundRobin, "sglang-router": CacheAware, "smg": Smg, "Dynamo's cost": Dynamo}
@@ -41,6 +42,10 @@ class Deployment(NamedTuple):
     #: With ``is_relay``: the replicas are sibling pods. Each has its KV in its own store and in that of the next one,
     #: and loses its store when it is killed.
     has_siblings: bool = False
+    #: whether the routers treat those pods like any other workers
+    ignores_holders: bool = False
+    #: the size of a store, in KV pools
+    store_pools: int = STORE_POOLS
 
     @property
     def is_steady(self) -> bool:
@@ -94,13 +99,16 @@ class _Run:
         self._loop = asyncio.get_running_loop()
         self._engines: dict[int, Engine] = {}
         self._partners: dict[int, int] = {}
-        self._stores = [RadixCache(STORE_POOLS * gpu.pool_tokens) for gpu in deployment.gpus]
+        self._stores = [RadixCache(deployment.store_pools * gpu.pool_tokens) for gpu in deployment.gpus]
         self._routers = [self._new_router(rule) for _ in range(deployment.routers)]
 
     def _new_router(self, rule: Rule) -> Baseline | Frontend:
         deployment = self._deployment
         if rule == OURS:
-            return Frontend(len(deployment.gpus), self._partners, deployment.is_relay, deployment.routers > 1)
+            frontend = Frontend(len(deployment.gpus), self._partners, deployment.is_relay, deployment.routers > 1)
+            if deployment.is_relay and not deployment.ignores_holders:
+                frontend.hooks.append(SiblingHolders(frontend.groups))
+            return frontend
         return (BASELINES[rule] if isinstance(rule, str) else rule)(self._chance)
 
     async def run(self) -> None:
@@ -131,7 +139,7 @@ class _Run:
     def _start(self, replica: int) -> None:
         deployment, gpu = self._deployment, self._deployment.gpus[replica]
         if deployment.has_siblings:
-            self._stores[replica] = RadixCache(STORE_POOLS * gpu.pool_tokens)
+            self._stores[replica] = RadixCache(deployment.store_pools * gpu.pool_tokens)
         store = self._stores[replica] if deployment.has_stores or deployment.has_siblings else None
         engine = self._engines[replica] = Engine(gpu, self._chance, store)
         self._assign_partners()

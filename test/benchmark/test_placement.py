@@ -11,8 +11,6 @@ from random import Random
 
 import pytest
 
-from sglang_kevlar.core.interfaces import RequestHooks
-
 pytestmark = pytest.mark.gate
 
 
@@ -79,13 +77,6 @@ def test_eight_agents_give_a_restarted_replica_a_third_of_their_next_48_turns(re
     assert 16 <= sum((restarted, job) in submitted for job in next_turns) <= 32
 
 
-@pytest.fixture
-def ignore_holders(replay, monkeypatch):
-    """After a call, routers treat sibling pods like any other workers."""
-    frontend = importlib.import_module("placement.frontend")
-    return lambda: monkeypatch.setattr(frontend, "SiblingHolders", lambda groups: RequestHooks())
-
-
 def conversations(traces, count: int, begin_s: float):
     """Each has four turns, and 8,192 tokens at first. All begin within ``begin_s``."""
     rows = []
@@ -98,31 +89,29 @@ def conversations(traces, count: int, begin_s: float):
 
 @pytest.mark.parametrize("routers", [1, 2])
 @pytest.mark.parametrize("pods", [4, pytest.param(30, marks=pytest.mark.slow)])
-def test_a_lost_pod_costs_no_prefill_of_a_stream_or_a_next_turn(replay, traces, h100, ignore_holders, pods, routers):
+def test_a_lost_pod_costs_no_prefill_of_a_stream_or_a_next_turn(replay, traces, h100, pods, routers):
     rows = conversations(traces, count=max(24, 3 * pods), begin_s=20)
     deployment = replay.Deployment([h100] * pods, routers, is_relay=True, has_siblings=True)
     failure_free = {job.row: job.prefilled_tokens for job in replay.replay(rows, replay.OURS, deployment)}
 
-    def recomputed() -> dict[int, int]:
+    def recomputed(ignores_holders: bool) -> dict[int, int]:
         """By conversation. Turns after the next one may leave a busy holder, as they would leave any busy pod."""
-        jobs = replay.replay(rows, replay.OURS, deployment._replace(killed=1))
+        jobs = replay.replay(rows, replay.OURS, deployment._replace(killed=1, ignores_holders=ignores_holders))
         before, after = jobs[: len(jobs) // 3], jobs[len(jobs) // 3 :]
         next_turns = {job.row.client: job for job in reversed(after)}.values()
         extra = [(job.row.client, job.prefilled_tokens - failure_free[job.row]) for job in (*before, *next_turns)]
         return {client: tokens for client, tokens in extra if tokens > 64}
 
-    assert recomputed() == {}
-    ignore_holders()
-    assert recomputed()
+    assert recomputed(ignores_holders=False) == {}
+    assert recomputed(ignores_holders=True)
 
 
 @pytest.mark.parametrize("routers", [1, 2])
-def test_siblings_change_no_placement_while_nothing_fails(replay, traces, h100, ignore_holders, routers):
+def test_siblings_change_no_placement_while_nothing_fails(replay, traces, h100, routers):
     rows = conversations(traces, count=24, begin_s=5)
     deployment = replay.Deployment([h100] * 4, routers, is_relay=True, has_siblings=True)
     ends = [job.ended_at for job in replay.replay(rows, replay.OURS, deployment)]
-    ignore_holders()
-    assert ends == [job.ended_at for job in replay.replay(rows, replay.OURS, deployment)]
+    assert ends == [job.ended_at for job in replay.replay(rows, replay.OURS, deployment._replace(ignores_holders=True))]
 
 
 @pytest.mark.parametrize("routers", [1, 2])
@@ -130,15 +119,14 @@ def test_siblings_change_no_placement_while_nothing_fails(replay, traces, h100, 
     ("holder_tokens", "store_pools", "margin"), [(60_000, 10, 1.01), (440_000, 0, 1.05)], ids=["full", "wrong guess"]
 )
 def test_a_holder_that_is_full_or_has_evicted_all_kv_hardly_raises_the_latency(
-    replay, traces, h100, ignore_holders, monkeypatch, holder_tokens, store_pools, margin, routers
+    replay, traces, h100, holder_tokens, store_pools, margin, routers
 ):
-    monkeypatch.setattr(replay, "STORE_POOLS", store_pools)
     rows = conversations(traces, count=40, begin_s=10)
     gpus = [h100, h100._replace(pool_tokens=holder_tokens), h100, h100]
-    deployment = replay.Deployment(gpus, routers, is_relay=True, has_siblings=True, killed=1)
+    deployment = replay.Deployment(gpus, routers, is_relay=True, has_siblings=True, killed=1, store_pools=store_pools)
     latency_s = replay.Result.of(replay.replay(rows, replay.OURS, deployment)).latency_s
-    ignore_holders()
-    assert latency_s <= margin * replay.Result.of(replay.replay(rows, replay.OURS, deployment)).latency_s
+    ignoring = deployment._replace(ignores_holders=True)
+    assert latency_s <= margin * replay.Result.of(replay.replay(rows, replay.OURS, ignoring)).latency_s
 
 
 def test_a_turn_waits_for_the_last_response_and_its_pause(replay, traces, h100):
