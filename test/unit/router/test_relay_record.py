@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import tracemalloc
 import zlib
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -262,3 +263,31 @@ async def test_records_count_against_the_memory_limit_and_leave_half_of_it_to_tr
     assert second.strip(line + sse.DONE) == second.strip(b"k:1\n" + sse.DONE) == sse.DONE
     assert (second.is_usable, budget.used_bytes) == (False, 300)
     assert "--relay-memory" in caplog.text
+
+
+async def test_a_resumed_stream_holds_no_copy_of_its_record_outside_the_memory_limit():
+    size, events, proceed = 4 << 20, EVENTS[CHAT], asyncio.Event()
+
+    class Large(Pod):
+        async def __call__(self, asked: ReceivedRequest, write: Write) -> None:
+            if RECORD not in asked.headers:
+                return await respond_with(400)(asked, write)
+            if RESUME not in asked.headers:
+                await write(HEAD + chunk(b"k:%b\n%b" % (b"x" * size, events[0])))
+                await proceed.wait()
+                raise CrashError
+            await write(HEAD + chunk(events[1]))
+            await asyncio.Event().wait()
+
+    async with fleet(Large([]), Large([])) as (ours, _):
+        response = await ours.begin(CHAT, GRAMMAR).until(lambda got: len(got.events) == 1)
+        tracemalloc.start()
+        try:
+            proceed.set()
+            await response.until(lambda got: len(got.events) == 2)
+            held = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/sglang_kevlar/*")])
+        finally:
+            tracemalloc.stop()
+        assert ours.relay.settings.budget.used_bytes > size
+        await response.leave()
+    assert sum(trace.size for trace in held.traces) < size / 2

@@ -92,10 +92,10 @@ class CarriedRecord:
         self._event_bytes += len(events)
         self._event_crc = zlib.crc32(events, self._event_crc)
 
-    def resume_request(self) -> tuple[bytes, bytes]:
-        """The header lines, and what goes in front of the body."""
+    def resume_request(self) -> tuple[bytes, bytearray]:
+        """The header lines, and what goes in front of the body. That is no copy, which no budget would count."""
         point = ResumePoint(len(self._lines), self._event_bytes, self._event_crc)
-        return b"%b%b: %b\r\n" % (ASK_HEADER, RESUME_HEADER, point.encode()), bytes(self._lines)
+        return b"%b%b: %b\r\n" % (ASK_HEADER, RESUME_HEADER, point.encode()), self._lines
 
     def drop(self) -> None:
         """Free the lines, and keep no later ones."""

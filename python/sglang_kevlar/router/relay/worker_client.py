@@ -282,7 +282,7 @@ class WorkerClient:
         body: bytes,
         is_idempotent: bool,
         outputs: Callable[[], int],
-        before_body: bytes = b"",
+        before_body: bytes | bytearray = b"",
     ) -> AsyncIterator[tuple[int, ServerConnection]]:
         """Like `WorkerHttp.exchange`, with a DP rank and a prefill worker if this worker needs them.
 
@@ -319,8 +319,9 @@ class WorkerClient:
                 stack.enter_context(channel.watching(self._rid, outputs, _streams_each_token(self._http), rank))
             # If an idle connection breaks, the client sends the request again, with an id that the worker may have.
             reuses_connection = is_idempotent and not has_rid
-            body = before_body + body
-            exchange = channel.http.exchange(method, target, headers, body, self._on_sending, reuses_connection)
+            exchange = channel.http.exchange(
+                method, target, headers, body, self._on_sending, reuses_connection, before_body=before_body
+            )
             status, connection = await stack.enter_async_context(exchange)
             self._connections.add(connection)
             if self._has_output and not self._reads:

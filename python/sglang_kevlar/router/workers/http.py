@@ -326,17 +326,18 @@ class WorkerHttp:
         on_sending: Callable[[], None] = lambda: None,
         is_idempotent: bool = True,
         may_use_reserve: bool = False,
+        before_body: bytes | bytearray = b"",
     ) -> AsyncIterator[tuple[int, ServerConnection]]:
         """Send a request, and yield the status and the connection that carries the response. Raises OSError.
 
         ``target``: path and query. ``headers``: additional header lines. ``on_sending``: called when there is a
         connection, so that the worker may get the request. ``is_idempotent``: the request may be sent twice.
-        ``may_use_reserve``: see `connect`. If the block raises, the connection is closed, which makes the worker abort
-        the request.
+        ``may_use_reserve``: see `connect`. ``before_body``: sent as the start of the body. If the block raises, the
+        connection is closed, which makes the worker abort the request.
         """
         own_headers = self._admin_head if target.partition(b"?")[0] in _ADMIN_PATHS else self._head
         head = b"%b %b%b HTTP/1.1\r\n%b%b" % (method, self._path, target, own_headers, headers)
-        request = b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body)
+        request = b"%bContent-Length: %d\r\n\r\n%b%b" % (head, len(before_body) + len(body), before_body, body)
         connection, status = await self._send(request, on_sending, is_idempotent, may_use_reserve)
         del request  # a copy of the body, which would otherwise last as long as the response
         try:
