@@ -13,6 +13,8 @@ from sglang_kevlar.upstream.v0_5.flags_api import IS_0_5_21
 SERVER_INFO_MODULE = "sglang.srt.entrypoints.http_server" if IS_0_5_21 else "sglang.srt.utils.common"
 HTTP_METRICS_MODULE = "sglang.srt.utils.common" if IS_0_5_21 else "sglang.srt.observability.http_request_metrics"
 SAGEMAKER_ENDPOINT = "sagemaker_chat_completions"
+#: A batch of embeddings needs a list of rids.
+PATHS_WITHOUT_RID = ("/v1/messages", "/api/chat", "/api/generate")
 
 _forced_paths: set[str] = set()
 

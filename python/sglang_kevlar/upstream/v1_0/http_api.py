@@ -19,6 +19,9 @@ SERVER_INFO_MODULE = "sglang.srt.entrypoints.server_utils"
 HTTP_METRICS_MODULE = "sglang.srt.observability.http_request_metrics"
 #: the name of the endpoint function of ``/invocations``
 SAGEMAKER_ENDPOINT = "sagemaker_invocations"
+#: the routes whose responses do not show SGLang's ``rid``, and whose requests take one string for it
+PATHS_WITHOUT_RID: tuple[str, ...] = ("/v1/messages", "/api/chat", "/api/generate")
+PATHS_WITHOUT_RID += ("/v1/embeddings", "/v1/rerank", "/v1/score", "/v1/classify")
 
 #: the paths that were ``ADMIN_FORCE`` before `take_over_admin_rule`
 _forced_paths: set[str] = set()
