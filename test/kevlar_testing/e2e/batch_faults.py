@@ -36,9 +36,10 @@ class BatchFaults:
         self.plant()
         self.environment = {VARIABLE: str(folder), "KEVLAR_TEST_BROKEN": "with_batch_faults"}
 
-    def plant(self, error: str = "", **most: int) -> None:
-        """``most``: the ``prefill_tokens``, ``requests`` or ``context`` above which a batch fails."""
-        (self._folder / "draft").write_text(json.dumps({"error": error, "most": most}))
+    def plant(self, error: str = "", decode_s: float = 0.0, **most: int) -> None:
+        """``most``: the ``prefill_tokens``, ``requests`` or ``context`` above which a batch fails. ``decode_s``: how
+        much longer each decode step takes."""
+        (self._folder / "draft").write_text(json.dumps({"error": error, "decode_s": decode_s, "most": most}))
         (self._folder / "draft").replace(self._folder / "fault")
 
     def crash_next_pass(self, pid: int) -> None:
@@ -121,6 +122,8 @@ def install() -> None:
             rows = zip(batch.reqs, batch.extend_lens, strict=True)
             with (folder / "prefills").open("a") as prefills:
                 prefills.write("".join(f"{len(req.origin_input_ids)} {tokens}\n" for req, tokens in rows))
+        else:
+            time.sleep(fault["decode_s"])
         return run_batch(scheduler, batch, *args, **kwargs)
 
     def process_and_maybe_raise(scheduler: Any, batch: Any, *args: Any, **kwargs: Any) -> None:
