@@ -17,6 +17,7 @@ import pytest
 from kevlar_testing.certificates import certificate
 from kevlar_testing.e2e.audits import ctl
 from kevlar_testing.e2e.logprobs import LOGPROB_TOLERANCE, largest_difference, scored
+from kevlar_testing.e2e.pod_fleet import PodFleet
 from kevlar_testing.e2e.pods import KevlarPod, lenders_in, running_siblings, wait_for_kv_holder, wait_for_siblings
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
@@ -225,6 +226,57 @@ def test_a_pod_gives_up_on_a_replica_that_cannot_start_once_its_borrowed_stream_
             assert streams.token_counts() < [1500]
             assert len(streams.answers()[0].token_ids[0]) == 1500
             assert borrower.process.wait(60) == 1
+
+
+# ---- trouble while requests are lent
+
+
+@slow
+@pytest.mark.timeout(900)
+def test_loans_survive_a_pause_yield_to_own_requests_and_are_given_back_if_the_lender_is_lost(models, tmp_path) -> None:
+    paced = {"SGLANG_CPU_PACE": "slowdown=2,load_s=0.1"}
+    with running_siblings(2, models / "llama-f32", tmp_path, "--max-running-requests", "2", env=paced) as pods:
+        borrower, lender = (pod.server for pod in pods)
+        prompts, short = [tokens(100, seed) for seed in (5, 6)], request(tokens(10, 7), 4)
+        streams = Streams(borrower, [request(prompt, 8000) for prompt in prompts])
+
+        def wait_for_progress(lent: int) -> None:
+            eventually(lambda: count(lender, "lends_to") == lent, 60, borrower.log_end)
+            streams.wait(max(streams.token_counts()) + 5)
+
+        streams.wait(5)
+        with pods[0].faults.slow_restarts():
+            pods[0].kill_rank()
+            wait_for_progress(lent=2)
+
+            frontend = borrower.frontend_pid()
+            os.kill(frontend, signal.SIGSTOP)
+            try:
+                lender.wait(lambda status: not status["siblings"]["lends_to"], "the end of the silent link", 60)
+            finally:
+                os.kill(frontend, signal.SIGCONT)
+            wait_for_progress(lent=2)
+
+            assert short.run(lender.url).status == 200
+            wait_for_progress(lent=2)
+
+        borrower.wait_ready()
+        assert count(lender, "lends_to") == 2
+        assert short.run(lender.url).status == 200
+        wait_for_progress(lent=0)
+        post(borrower, "/abort_request", abort_all=True)
+        outputs = [answer.token_ids[0] for answer in streams.answers()]
+        expected = run_all(borrower, [request(prompt, max(map(len, outputs))) for prompt in prompts])
+        assert outputs == [each.token_ids[0][: len(output)] for each, output in zip(expected, outputs, strict=True)]
+
+        with pods[0].faults.slow_restarts():
+            pods[0].kill_rank()
+            unstreamed = Streams(borrower, [request(prompts[0], 8000, stream=False)])
+            eventually(lambda: count(lender, "lends_to") == 1, 60)
+            fleet = PodFleet(pods, router=borrower)
+            fleet.signal(1, signal.SIGKILL)
+            fleet.remove_signalled()
+            assert [answer.status for answer in unstreamed.answers()] == [503]
 
 
 # ---- other flags
