@@ -140,6 +140,7 @@ HANG = partial(POISON, how="hangs")
 NO_LIMIT = borrower, "_limit_after", returning(BatchSize())
 NEVER_SETTLED = Borrower, "_settle_broken_link", returning(None)
 NO_SHORTAGE = Lender, "_shortage", returning((0, 0))
+STAYS_QUEUED = Lender, "_queued_loans", returning([])
 #: by rule: its scenario, what breaks the rule, and the violation that follows
 RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     "starts at once": (rules.two_borrowers_want_the_last_places, (Lender, "_fits", returning(True)), "lender's queue"),
@@ -161,6 +162,12 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     ),
     "loans yield places": (rules.lender_needs_what_it_has_lent, NO_SHORTAGE, "waits for loans"),
     "loans yield KV": (partial(rules.lender_needs_what_it_has_lent, lacks_kv=True), NO_SHORTAGE, "waits for loans"),
+    "a queued loan yields": (rules.lender_retracts_a_loan, STAYS_QUEUED, "waits for loans"),
+    "a queued loan goes home": (
+        partial(rules.lender_retracts_a_loan, is_borrower_back=True),
+        STAYS_QUEUED,
+        "beside its idle replica",
+    ),
     "only the needed loans yield": (
         rules.lender_needs_what_it_has_lent,
         (Lender, "_lacks_home", returning(False)),

@@ -10,7 +10,7 @@ import asyncio
 import math
 import secrets
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -219,12 +219,17 @@ class Lender(RequestHooks):
 
     # ---- own requests come first -----------------------------------------------------------------------------------
 
-    def _find_yielding(self, channel: Channel) -> Iterator[InFlight]:
-        """All loans that can go home, and as many others as the `_shortage` needs, the shortest first."""
+    def _make_way_on(self, channel: Channel) -> None:
+        """All loans that can go home yield, and as many others as the `_shortage` needs, the shortest first."""
         replica = channel.lifecycle
         if not self._has_backlog(replica):
             return
         lacking_places, lacking_tokens = self._shortage(channel)
+        # A queued loan, such as a retracted one, has no next output, and holds up the requests behind it.
+        if queued := [each for each in self._queued_loans(channel) if lacking_places or not self._lacks_home(each)]:
+            for request in queued:
+                self._yield(request)
+            return
         running = [
             each for each, loan in self._loans.items() if loan.client.replica is replica and each.entry.had_token
         ]
@@ -233,7 +238,11 @@ class Lender(RequestHooks):
                 return
             lacking_places -= 1
             lacking_tokens -= request.entry.context_tokens
-            yield request
+            self._yielding.add(request)
+
+    def _queued_loans(self, channel: Channel) -> list[InFlight]:
+        queued = (self._dispatcher.find(wire_rid, channel) for wire_rid, _ in channel.queued())
+        return [request for request in queued if request is not None and request.is_lent]
 
     def _lacks_home(self, request: InFlight) -> bool:
         loan = self._loans[request]
@@ -422,8 +431,9 @@ class Lender(RequestHooks):
         # The dispatcher may have refused one: for a limit of the queue, or as a poison request.
         for request in [each for each in self._loans if in_flight.get(each.entry.rid) is not each]:
             self.hand_back(request, "it has ended with an error")
-        channels = self._groups.channels.values() if self._loans else ()
-        self._yielding = {request for channel in channels for request in self._find_yielding(channel)}
+        self._yielding.clear()
+        for channel in self._groups.channels.values() if self._loans else ():
+            self._make_way_on(channel)
         self.review()
 
 

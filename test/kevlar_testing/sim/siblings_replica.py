@@ -62,6 +62,12 @@ class PodReplica(Replica):
             is_exact = list(resume.output_ids) == response_of(message.input_ids[0], job.generated)
             self.world.fleet.check(is_exact, "a request resumes from other tokens")
 
+    def retract(self, job: Job) -> None:
+        self.running.remove(job)
+        self.queue.append(job)
+        self.queued_at[job] = self.world.loop.now
+        job.is_started, job.uncomputed = False, _used_tokens([job])
+
     @property
     def limit(self) -> BatchSize:
         return super().limit.strictest(BatchSize(requests=self.world.fleet.engine.places))

@@ -130,6 +130,26 @@ async def lender_needs_what_it_has_lent(fleet: Fleet, lacks_kv: bool = False) ->
     )
 
 
+async def lender_retracts_a_loan(fleet: Fleet, is_borrower_back: bool = False) -> None:
+    """The loan waits for the KV of another request, so it has no output after which it could yield."""
+    fleet.engine = SMALL_POOL
+    borrower, lender = await _start(fleet, 2, restart_s=4 if is_borrower_back else 30)
+    await _streams(fleet, [lender if is_borrower_back else borrower], 1, prompt=4000, tokens=200)
+    await _streams(fleet, [borrower], 1, prompt=3000, tokens=200)
+    borrower.kill_rank()
+    await asyncio.sleep(4 * REACTION_S)
+    fleet.engine = Engine(places=8, pool_tokens=6000)  # as if the outputs had filled the pool
+    lender.replica.retract(min(lender.replica.running, key=lambda job: len(job.message.input_ids)))
+    if is_borrower_back:
+        await asyncio.sleep(2 * REACTION_S)
+        assert borrower.replica.running, "a loan is queued beside its idle replica"
+        return
+    fleet.send(own := fleet.new_request(40, 32), lender)
+    await asyncio.sleep(YIELD_AFTER_S + REACTION_S)
+    assert own.has_token, "a lender's own request waits for loans"
+    assert borrower.actor.groups.count_borrowed() == 1, "more loans yield than the queue needs"
+
+
 async def poison_hangs_a_lender_that_has_a_queue(fleet: Fleet) -> None:
     """It does so just before its loan would yield."""
     borrower, *_ = await _start(fleet, 3, restart_s=24)
