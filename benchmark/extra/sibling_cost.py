@@ -4,7 +4,8 @@
     python benchmark/extra/sibling_cost.py [--quick] [--pods 5] [--starts 3] [--before CHECKOUT]
 
 Pods with siblings and pods without run at the same time, and each gets the same chats. With five pods, each has all
-four links. Two pods without siblings are the baseline, and a third is the control. The engines are paced.
+four links. Of up to three pods without siblings, one is the control and the rest the baseline.
+The engines are paced.
 
 With --before, the baseline and the control are siblings too, which run an older checkout. All have a cluster key.
 """
@@ -99,7 +100,7 @@ def start_and_measure(setup: str, args: argparse.Namespace, folder: Path) -> dic
     with contextlib.ExitStack() as stack:
         env = PACE | SETUPS[setup]
         if args.before is None:
-            others = stack.enter_context(running_pods(KevlarPod, 3, args.model, folder, env=PACE))
+            others = stack.enter_context(running_pods(KevlarPod, min(3, args.pods), args.model, folder, env=PACE))
         else:
             env[warm.BROKEN] = ""  # the planted faults import this checkout's modules
             older = env | {"PYTHONPATH": str(args.before / "python")}

@@ -205,18 +205,28 @@ class Waits(NamedTuple):
 
 
 class Clients(NamedTuple):
-    """The same requests with and without siblings. Only those count that are complete in both fleets."""
+    """The same requests with and without siblings. The waits are of those that are complete in both fleets."""
 
     count: int
+    failed_ours: int
+    failed_alone: int
     ours: Waits
     alone: Waits
 
     @classmethod
     def of(cls, pairs: list[tuple[ClientRequest, ClientRequest]]) -> Clients:
-        return cls(len(pairs), Waits.of([ours for ours, _ in pairs]), Waits.of([alone for _, alone in pairs]))
+        complete = [(ours, alone) for ours, alone in pairs if ours.error == alone.error == ""]
+        return cls(
+            len(pairs),
+            failed_ours=sum(bool(ours.error) for ours, _ in pairs),
+            failed_alone=sum(bool(alone.error) for _, alone in pairs),
+            ours=Waits.of([ours for ours, _ in complete]),
+            alone=Waits.of([alone for _, alone in complete]),
+        )
 
     def __str__(self) -> str:
-        return f"{self.count} requests; with: {self.ours}; without: {self.alone}"
+        ours, alone = f"{self.failed_ours} failed, {self.ours}", f"{self.failed_alone} failed, {self.alone}"
+        return f"{self.count} requests; with: {ours}; without: {alone}"
 
 
 class Comparison(NamedTuple):
@@ -233,8 +243,6 @@ def compare(scenario: Sized, size: int, seed: int, router: Router) -> Comparison
     print(f"{scenario.__name__}, {size} pods, seed {seed}, {router}\n  with    {ours}\n  without {alone}")
     borrowers, lenders = [], []
     for pair in zip(ours.clients, alone.clients, strict=True):
-        if any(each.error != "" for each in pair):
-            continue
         if any(each.has_met_outage for each in pair):
             borrowers.append(pair)
         elif any(each.has_met_loans for each in pair):
