@@ -48,6 +48,8 @@ BEGIN_ON_SIBLING = "<!-- generated: siblings -->"
 CHAIN = "--speculative-num-steps 3 --speculative-eagle-topk 1 --speculative-num-draft-tokens 4"
 #: All requests run in one group, and their outputs do not depend on the rest of the batch.
 SHORT = ["--once", "--mixed", "--together", "25", "--tokens", "64", "--at", "15", "--hang", "180"]
+#: The kill comes before the default interval is over, so a response that is not streamed would resume from one token.
+JOURNAL = ["--journal-interval", "4"]
 IMAGE = "<|vision_start|><|image_pad|><|vision_end|>"
 
 
@@ -94,7 +96,8 @@ ON_SIBLING = {
 @contextlib.contextmanager
 def started(family: Family, models: Path, logs: Path) -> Iterator[tuple[str, Path | None]]:
     """Yields the URL that gets the requests and the faults, and the file that holds its restarts, if there is one."""
-    flags = [*ANSWERS, *PARSERS, *family.flags.format(models=models).split(), *(adapter(models) if family.lora else [])]
+    flags = [*ANSWERS, *PARSERS, *JOURNAL, *family.flags.format(models=models).split()]
+    flags += adapter(models) if family.lora else []
     if family.siblings is None:
         with Server(models / family.model, logs / "server.log", *flags) as server:
             yield server.url, None

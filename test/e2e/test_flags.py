@@ -62,7 +62,7 @@ def server(models: Path, tmp_path_factory: pytest.TempPathFactory, ports: Ports)
         --detokenizer-worker-num 2 --use-ray --log-requests --crash-dump-folder {folder} --watchdog-timeout 200
         --soft-watchdog-timeout 100 --enable-response-store --weight-version first --load-format safetensors
         --enable-custom-logit-processor --enable-strict-thinking --enable-streaming-session
-        --enable-session-radix-cache --enable-http2 --reasoning-parser qwen3"""
+        --enable-session-radix-cache --enable-http2 --reasoning-parser qwen3 --journal-interval 4"""
     server = Server(models / "llama-f32", folder / "log", "--kv-events-config", json.dumps(events), *flags.split())
     try:
         for group in range(2):

@@ -23,6 +23,8 @@ LONG_PROMPT = " ".join(
 #: flags of a server that serves the whole catalogue, some of it in chunks or after queueing
 FLAGS = ("--enable-deterministic-inference", "--chunked-prefill-size", "256", "--max-running-requests", "16")
 FLAGS += ("--reasoning-parser", "qwen3", "--tool-call-parser", "qwen")
+#: With the default, a response that is not streamed would have only its first token in the journal at a kill.
+FLAGS += ("--journal-interval", "4")
 #: Range for the tokens that all streams of the catalogue have together at a kill. Most requests are then unfinished.
 KILL_AT_TOKENS = (1, 400)
 #: most of its characters are several tokens
