@@ -41,6 +41,8 @@ class ScriptedPod:
         #: called before each step, with the index of the first running request's next token
         self.before_step: Callable[[int], None] = lambda _: None
         self.step_s = 0.002
+        #: how many steps reach the frontend together, as when it lags behind
+        self.steps_at_once = 1
         #: by wire id: the request, and how many output tokens it has
         self._running: dict[str, tuple[Any, int]] = {}
         self._replayed_text: dict[str, str] = {}
@@ -80,9 +82,10 @@ class ScriptedPod:
     async def _generate(self) -> None:
         while True:
             await asyncio.sleep(self.step_s if self._running else 0.005)
-            if self._running:
-                self.before_step(next(iter(self._running.values()))[1])
-                self.channel.put(self._step())
+            for _ in range(self.steps_at_once):
+                if self._running:
+                    self.before_step(next(iter(self._running.values()))[1])
+                    self.channel.put(self._step())
 
     def _step(self) -> Any:
         rows, counts, has_stats = [], [], []
@@ -114,7 +117,7 @@ def scripted_pod(model: Path, run_dir: Path, **flags: Any) -> Iterator[ScriptedP
     pod = ScriptedPod(manager_of(model, run_dir, served_model_name="m", **flags))
     templates = TemplateManager()
     templates.initialize_templates(pod.manager, str(model), None, None)
-    plugin = CarriedRecordsPlugin(KEY)
+    plugin = CarriedRecordsPlugin(KEY, adapter_identity=str)
     plugin.attach(pod.manager)
     with serving(pod.manager, ResumableStreams(60, 1 << 20), plugin, templates=templates) as app:
         build = app.build_middleware_stack

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import random
 import re
 import socket
 import time
@@ -120,6 +121,15 @@ def test_stream_whose_tokens_were_merged_for_a_slow_client_resumes(
     assert stream.post(pod.url).content == b"data: [DONE]\n\n"
 
 
+def test_streams_resume_although_their_frontend_lagged_behind_a_large_batch(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SGLang yields after 16 rows of a batch, so later rows get an output when the next is in the journal."""
+    monkeypatch.setattr(pod, "steps_at_once", 2)
+    whole = CarriedStream("/generate", {**GENERATE[1], "text": ["hi"] * 20}).continued(pod.url)
+    assert whole.cuts()[-25].continued(pod.url).said() == whole.said()
+
+
 def test_mark_that_a_stream_got_on_the_fast_path_stays(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
     def mark(index: int) -> None:
         if index == 4:
@@ -209,6 +219,15 @@ def test_forged_cut_and_foreign_records_are_refused_before_any_group_gets_the_re
     assert pod.requests == []
 
 
+def test_record_with_any_byte_changed_or_missing_is_refused(pod: ScriptedPod) -> None:
+    cut, chance = cut_of(pod), random.Random(1)
+    for at in chance.sample(range(len(cut.record)), 10):
+        before, after = cut.record[:at], cut.record[at + 1 :]
+        for forged in (before, before + after, before + bytes([cut.record[at] ^ 1 << chance.randrange(8)]) + after):
+            cut.refusal(pod.url, record=forged)
+    assert pod.requests == []
+
+
 @pytest.mark.parametrize("point", [b"x", b"1 2", b"-1 0 0", b"99999 0 0", b"%d 0 0" % (MAX_RECORD_BYTES + 1)])
 def test_malformed_resume_point_is_refused(pod: ScriptedPod, point: bytes) -> None:
     request = cut_of(pod).request()
@@ -242,6 +261,25 @@ def test_known_poison_request_is_refused_with_a_record_too(pod: ScriptedPod, mon
     cut = cut_of(pod)
     monkeypatch.setattr(pod.manager.failover.dispatcher.judge.convicted, "find", lambda _: "It was poison.")
     assert "It was poison" in cut.post(pod.url).text and pod.requests == []
+
+
+def test_suspect_that_returns_with_a_record_is_judged_as_any_retry(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cut, arrivals = cut_of(pod), []
+    monkeypatch.setattr(pod.manager.failover.dispatcher.judge, "on_arrival", arrivals.append)
+    cut.continued(pod.url)
+    assert len(arrivals) == 1
+
+
+def test_batch_whose_later_prompt_is_too_long_here_leaves_nothing_behind(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cut = cut_of(pod, ("/generate", {**GENERATE[1], "text": ["hi", "hi " * 200]}))
+    for limit in ("context_len", "max_req_len", "max_req_input_len"):
+        monkeypatch.setattr(pod.manager, limit, 100)
+    response = cut.post(pod.url)
+    assert response.status_code in (400, 409) and pod.requests == [], response.text
 
 
 def test_body_limit_applies_to_the_body_and_not_to_the_record(

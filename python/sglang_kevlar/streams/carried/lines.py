@@ -87,6 +87,8 @@ class Origin(msgspec.Struct, tag="origin"):
     #: a digest of the prompt's tokens and media
     prompt: bytes
     identity: WeightsIdentity
+    #: the identity of its LoRA adapter, if it has one
+    adapter: str | None = None
 
 
 class Binding(msgspec.Struct, tag="binding"):

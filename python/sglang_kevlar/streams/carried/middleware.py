@@ -29,7 +29,7 @@ from sglang_kevlar.server.midstream_errors import is_stream
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.streams.carried import draws
 from sglang_kevlar.streams.carried.lines import BadRecordError, Binding, History, Lines, request_digest
-from sglang_kevlar.streams.carried.record import CarriedProgress, refusal
+from sglang_kevlar.streams.carried.record import AdapterIdentity, CarriedProgress, refusal
 from sglang_kevlar.streams.resumable.middleware import KEY_HEADER
 
 logger = logging.getLogger(__name__)
@@ -38,10 +38,18 @@ logger = logging.getLogger(__name__)
 class CarriedRecordMiddleware:
     """An ASGI middleware. It runs inside the key check and the limits on requests, and outside `BodyLimit`."""
 
-    def __init__(self, app: ASGIApp, key: bytes, failover: SglangFailover, routes: Sequence[BaseRoute]) -> None:
+    def __init__(
+        self,
+        app: ASGIApp,
+        key: bytes,
+        adapter_identity: AdapterIdentity,
+        failover: SglangFailover,
+        routes: Sequence[BaseRoute],
+    ) -> None:
         """``key``: the secret of the cluster key. ``routes``: the generation endpoints."""
         self._app = app
         self._key = key
+        self._adapter_identity = adapter_identity
         self._failover = failover
         self._routes = routes
         #: for the records that are being read
@@ -93,7 +101,7 @@ class CarriedRecordMiddleware:
     async def _serve(
         self, scope: Scope, request: _Request, send: Send, lines: Lines, history: History | None, point: ResumePoint
     ) -> None:
-        progress = CarriedProgress(self._failover, lines, history, point.event_bytes)
+        progress = CarriedProgress(self._failover, self._adapter_identity, lines, history, point.event_bytes)
         # The replay's events must not be held back for a first token, because they are checked when it ends.
         scope[SCOPE_KEY] = RequestOutcome(carried=progress, first_token=history is not None)
         request.on_new_binding = progress.bind

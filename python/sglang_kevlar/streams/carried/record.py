@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import hashlib
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 from sglang.srt.managers.io_struct import BatchStrOutput
@@ -34,6 +34,9 @@ _OCCASIONAL_FIELDS = (
     | {"output_hidden_states", "routed_experts", "indexer_topk", "output_token_sampling_mask"}
 ) & set(BatchStrOutput.__struct_fields__)
 _occasional_fields = attrgetter(*_OCCASIONAL_FIELDS)
+
+#: Takes a ``lora_id``. The result is equal on servers that have equal weights for the adapter, whatever its name.
+AdapterIdentity: TypeAlias = Callable[[str], str]
 
 #: The names of updates mean nothing on another server, and an update from tensors keeps the fingerprint.
 _UPDATED_WEIGHTS = "weights that were updated at run time cannot be compared between servers"
@@ -66,12 +69,20 @@ class _Part:
 class CarriedProgress(Progress):
     """The record of one response. `ResumableStreamHooks` fill it, and replay the outputs of earlier servers."""
 
-    def __init__(self, failover: SglangFailover, lines: Lines, history: History | None, event_bytes: int) -> None:
+    def __init__(
+        self,
+        failover: SglangFailover,
+        adapter_identity: AdapterIdentity,
+        lines: Lines,
+        history: History | None,
+        event_bytes: int,
+    ) -> None:
         """``history``: None for a new request. ``event_bytes``: see `ResumePoint`."""
         super().__init__("")
         if history is not None:
             self.recorded = Recorded(history.outputs, False, None, max(history.origins, default=0) + 1)
         self._failover = failover
+        self._adapter_identity = adapter_identity
         self._lines = lines
         self._history = history or History()
         #: how many of the history's outputs the endpoint has got
@@ -174,8 +185,13 @@ class CarriedProgress(Progress):
         part = self._parts[rid]
         part.arrived.append(Arrived(message, position))
         if part.origin is None:
-            part.origin = Origin(part.number, rid, _prompt_digest(part.request), part.request.takeover_state().identity)
+            request = part.request
+            weights = request.takeover_state().identity
+            part.origin = Origin(part.number, rid, _prompt_digest(request), weights, self._adapter_of(request))
             self._unsent.append(part.origin)
+
+    def _adapter_of(self, request: SglangRequest) -> str | None:
+        return None if request.adapter is None else self._adapter_identity(request.adapter)
 
     async def _record_output(self, output: Any) -> Any:
         part = None if isinstance(output, list) else self._parts.get(output["meta_info"]["id"])
@@ -241,6 +257,8 @@ class CarriedProgress(Progress):
                 return _UPDATED_WEIGHTS
             if lifecycles and all(part.origin.identity.differs_from(each.identity) for each in lifecycles):
                 return "it has other weights"
+            if part.origin.adapter != self._adapter_of(part.request):
+                return "it has other weights for the LoRA adapter"
             if part.origin.prompt != _prompt_digest(part.request):
                 return "it renders another prompt"
         return ""
@@ -279,6 +297,7 @@ class CarriedProgress(Progress):
         """The router has the message already."""
 
     def refusal_after_replay(self) -> Failure | None:
+        self._history.outputs.clear()  # they take far more memory than the journal's tokens
         return refusal("it ends before the events that the client has") if self.unproven_bytes else None
 
 

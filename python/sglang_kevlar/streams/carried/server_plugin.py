@@ -15,13 +15,15 @@ from sglang_kevlar.server.endpoints import wrap_routes
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin
 from sglang_kevlar.streams.carried import draws
 from sglang_kevlar.streams.carried.middleware import CarriedRecordMiddleware
+from sglang_kevlar.streams.carried.record import AdapterIdentity
 from sglang_kevlar.upstream import contract
 
 
 class CarriedRecordsPlugin(ServerPlugin):
-    def __init__(self, key: bytes) -> None:
+    def __init__(self, key: bytes, adapter_identity: AdapterIdentity) -> None:
         """``key``: the secret of the cluster key."""
         self._key = key
+        self._adapter_identity = adapter_identity
 
     def attach(self, frontend: Frontend) -> None:
         self._failover = frontend.failover
@@ -30,7 +32,7 @@ class CarriedRecordsPlugin(ServerPlugin):
         if not contract.holds_or_warn("carried-records"):
             return []
         draws.install()
-        return [Middleware(CarriedRecordMiddleware, key=self._key, failover=self._failover, routes=routes)]
+        return [Middleware(CarriedRecordMiddleware, self._key, self._adapter_identity, self._failover, routes)]
 
     def add_routes(self, app: FastAPI) -> None:
         if contract.holds("carried-records"):

@@ -119,6 +119,7 @@ class ResumableStreamHooks(RequestHooks):
                     else:
                         self._failover.journal.end_takeover(request.entry)
                         request.waits_since = clock.monotonic()
+                        dispatcher.judge.on_arrival(request)  # a record does not clear a suspect
                         dispatcher.place_first(request)
             await asyncio.sleep(0)
 

@@ -31,6 +31,7 @@ _CONFIG = "adapter_config.json"
 _PATTERNS = (_CONFIG, "added_tokens.json", "*.index.json", "*.safetensors", "*.bin", "*.pt")
 #: A trainer's checkpoint has these files too. SGLang ignores them, and they are larger than the adapter.
 _TRAINER_STATE = ("optimizer.bin", "optimizer.pt", "scaler.pt", "scheduler.pt", "training_args.bin")
+_COPIES = "copies"
 _DIGEST = "digest"
 _CHUNK_BYTES = 1 << 20
 
@@ -57,7 +58,7 @@ class AdapterCopies:
 
     def __init__(self, folder: str, group: int) -> None:
         """``folder``: is created when it is needed. ``group``: the worker group of this rank."""
-        self._copies = Path(folder, "copies")
+        self._copies = Path(folder, _COPIES)
         # Each group has its own lock, so that a stopped rank cannot block another group.
         self._lock = Path(folder, f"g{group}.lock")
         self._incomplete = Path(folder, f"g{group}.incomplete")
@@ -134,6 +135,18 @@ class AdapterCopies:
                 yield
             finally:
                 _remove(self._incomplete)
+
+
+def adapter_identity(folder: str, lora_id: str) -> str:
+    """The digest of the files that this host's ranks have loaded as an adapter, or else its id.
+
+    ``folder``: that of their `AdapterCopies`. An adapter from tensors has no digest, and a random id.
+    """
+    copy = Path(folder, _COPIES, _name(lora_id))
+    for file in (copy / _DIGEST, copy.with_suffix(f".{_DIGEST}")):
+        with contextlib.suppress(OSError):
+            return file.read_text()
+    return lora_id
 
 
 def _name(lora_id: str) -> str:
