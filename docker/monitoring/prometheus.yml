@@ -11,3 +11,6 @@ scrape_configs:
     static_configs:
       # One target per frontend, on its --admin-port if it has one. SGLang serves /metrics without an API key.
       - targets: ["localhost:30000"]
+      # Targets that stand in for each other share a service, so that the loss of one pages nobody.
+      # - {targets: ["pod-1:30000", "pod-2:30000"], labels: {service: llm}}
+      # - {targets: ["router-1:30000", "router-2:30000"], labels: {service: llm-router}}

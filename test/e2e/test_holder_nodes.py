@@ -40,5 +40,7 @@ def test_each_copy_goes_to_another_node_of_its_zone(models: Path, tmp_path: Path
         alone.wait(lambda _: "No sibling is in zone west" in alone.log.read_text(), "the warning", 60)
 
         assert 'sglang_kevlar_group_host{group="0",host="three"} 1.0' in alone.get("/metrics").text
+        states = [pod.server.status()["siblings"]["protection"] for pod in pods]
+        assert states == ["protected", "protected", "protected", "no_kv_holder"]
         pods[3].kill_rank()
         assert alone.wait(lambda status: status["failovers"], "a failover", 60)["failovers"][0]["host"] == "three"

@@ -14,8 +14,8 @@ from kevlar_testing.paths import REPOSITORY
 from sglang_kevlar.observability.metrics import CONDITIONS
 
 DIRECTORY = REPOSITORY / "docker" / "monitoring"
-#: added by Prometheus to whatever it scrapes
-SCRAPED = {"job", "instance"}
+#: added by Prometheus or its operator to whatever it scrapes
+SCRAPED = {"job", "instance", "namespace", "service"}
 
 _METRIC = re.compile(r"\b(sglang[_:][a-z0-9_:]+|up)\b(?:\{([^}]*)\})?")
 _MATCHER = re.compile(r"([a-z_]+)\s*(?:=~|!~|!=|=)\s*\"[^\"]*\"")

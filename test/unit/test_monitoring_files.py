@@ -74,27 +74,24 @@ def test_a_missing_metric_or_label_is_reported() -> None:
     assert any("has no label kind" in one for one in monitoring.missing(unlabelled))
 
 
+def promtool(*arguments: str | Path) -> None:
+    if shutil.which("promtool") is None:
+        pytest.skip("no promtool (Debian: apt-get install prometheus)")
+    result = subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=60)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_promtool_accepts_the_alerts_and_the_config(tmp_path: Path) -> None:
     """The dashboard's expressions are checked too, as recording rules."""
-    promtool = shutil.which("promtool")
-    if promtool is None:
-        pytest.skip("no promtool (Debian: apt-get install prometheus)")
     rules = [{"record": f"panel:{i}", "expr": expression} for i, (_, expression) in enumerate(monitoring.expressions())]
     (tmp_path / "panels.yml").write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))
-    for command in (
-        ["check", "rules", str(monitoring.DIRECTORY / "alerts.yml"), str(tmp_path / "panels.yml")],
-        ["check", "config", str(monitoring.DIRECTORY / "prometheus.yml")],
-    ):
-        result = subprocess.run([promtool, *command], capture_output=True, text=True, timeout=60)
-        assert result.returncode == 0, result.stdout + result.stderr
+    promtool("check", "rules", monitoring.DIRECTORY / "alerts.yml", tmp_path / "panels.yml")
+    promtool("check", "config", monitoring.DIRECTORY / "prometheus.yml")
 
 
 def check_alerts(directory: Path, series: list[dict[str, str]], cases: list[tuple[str, str, dict[str, str] | None]]):
     """``cases``: a time, an alert, and the labels with which it fires, or None if it does not fire. ``series`` has one
     sample per minute."""
-    promtool = shutil.which("promtool")
-    if promtool is None:
-        pytest.skip("no promtool (Debian: apt-get install prometheus)")
     rules = {rule["alert"]: rule for rule in monitoring.alerts()}
     # Without annotations, which the tool would compare as well.
     bare = [{key: value for key, value in rule.items() if key != "annotations"} for rule in rules.values()]
@@ -107,12 +104,93 @@ def check_alerts(directory: Path, series: list[dict[str, str]], cases: list[tupl
         }
         for time, alert, labels in cases
     ]
-    test = {"rule_files": ["rules.yml"], "evaluation_interval": "1m"}
-    test["tests"] = [{"interval": "1m", "input_series": series, "alert_rule_test": expected}]
+    check_series(directory, series, ["rules.yml"], alert_rule_test=expected)
+
+
+def check_series(directory: Path, series: list[dict[str, str]], rule_files: list[str], **expected: object) -> None:
+    test = {"rule_files": rule_files, "evaluation_interval": "1m"}
+    test["tests"] = [{"interval": "1m", "input_series": series, **expected}]
     (directory / "test.yml").write_text(json.dumps(test))
-    command = [promtool, "test", "rules", str(directory / "test.yml")]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert result.returncode == 0, result.stdout + result.stderr
+    promtool("test", "rules", directory / "test.yml")
+
+
+def pod(name: str, service: str = "", **values: str) -> list[dict[str, str]]:
+    """The series of a pod that is healthy for ten minutes, and then has ``values`` for twenty."""
+    labels = f'job="sglang-kevlar",instance="{name}",service="{service}"'
+    healthy = {"up": "1", "group_ready": "1", "held_requests": "0", "siblings_available": "0"}
+    series = []
+    for metric, before in healthy.items():
+        name = metric if metric == "up" else f"sglang_kevlar_{metric}"
+        is_stale = values.get("up") == "0" and metric != "up"
+        after = "stale" if is_stale else f"{values.get(metric, before)}x20"
+        series.append({"series": f"{name}{{{labels}}}", "values": f"{before}x10 {after}"})
+    return series
+
+
+COVERED = {"group_ready": "0", "siblings_available": "2"}
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("series", "page"),
+    [
+        (pod("a", **COVERED), None),
+        (pod("a", **COVERED, held_requests="1"), "KevlarNoGroupServes"),
+        (pod("a", group_ready="0") + pod("b"), "KevlarNoGroupServes"),
+        (pod("a", "llm", group_ready="0") + pod("b", "llm"), None),
+        (pod("a", "llm", group_ready="0", held_requests="1") + pod("b", "llm"), "KevlarNoGroupServes"),
+        (pod("a", "llm", group_ready="0") + pod("b", "other"), "KevlarNoGroupServes"),
+        (pod("a", "llm", up="0") + pod("b", "llm"), None),
+        (pod("a", "llm", up="0") + pod("b", "other"), "KevlarFrontendGone"),
+        (pod("a", up="0") + pod("b"), "KevlarFrontendGone"),
+    ],
+    ids=[
+        "siblings cover a crash",
+        "a request finds no sibling",
+        "a server without siblings or a service crashes",
+        "a new pod starts",
+        "a stream waits for its restart",
+        "the last replica of a service crashes",
+        "one pod of a service is lost",
+        "the last pod of a service is lost",
+        "a server without a service is lost",
+    ],
+)
+def test_an_outage_pages_only_if_clients_are_harmed(series, page: str | None, tmp_path: Path) -> None:
+    labels = {"KevlarNoGroupServes": {"instance": "a"}, "KevlarFrontendGone": {"instance": "a", "job": "sglang-kevlar"}}
+    if 'service="llm"' in series[0]["series"]:
+        labels["KevlarFrontendGone"]["service"] = "llm"
+    critical = [rule["alert"] for rule in monitoring.alerts() if rule["labels"]["severity"] == "critical"]
+    cases = [("14m", alert, labels[alert] if alert == page else None) for alert in critical]
+    cases += [("20m", "KevlarInstanceDown", None), ("28m", "KevlarInstanceDown", {"instance": "a"})]
+    check_alerts(tmp_path, series, cases)
+
+
+def test_a_pod_that_stays_unprotected_gets_a_warning(tmp_path: Path) -> None:
+    """Pod b is the first of a rollout, and pod c has no cluster key."""
+    states = [("a", "no_kv_holder", "1x10"), ("b", "no_sibling", "1x3 0x7"), ("c", "kv_not_shared", "1x10")]
+    series = [
+        {"series": f'sglang_kevlar_sibling_protection{{instance="{name}",state="{state}"}}', "values": values}
+        for name, state, values in states
+    ]
+    fired = {"instance": "a", "state": "no_kv_holder"}
+    check_alerts(tmp_path, series, [("3m", "KevlarPodUnprotected", None), ("8m", "KevlarPodUnprotected", fired)])
+
+
+def test_the_dashboard_counts_each_failure_of_a_node_once(tmp_path: Path) -> None:
+    """Two pods of node x crash, which two routers see too. Only the routers see the loss of a pod of node y."""
+    counts = [("pod-1", "x", 1), ("pod-2", "x", 1), ("router-1", "x", 2), ("router-2", "x", 1)]
+    counts += [("pod-3", "z", 0), ("router-1", "y", 1), ("router-2", "y", 1)]
+    series = []
+    for name, host, count in counts:
+        labels = f'job="j",instance="{name}",host="{host}",replica="{"local" if "pod" in name else "remote"}"'
+        series.append({"series": f"sglang_kevlar_host_failures_total{{{labels}}}", "values": f"0x10 {count}x10"})
+    (panel,) = (expression for title, expression in monitoring.expressions() if title.startswith("Failures by node"))
+    expression = f"round({panel})".replace("$job", "j").replace("$instance", ".*")
+    expected = [{"labels": '{host="x"}', "value": 2}, {"labels": '{host="y"}', "value": 1}]
+    check_series(
+        tmp_path, series, [], promql_expr_test=[{"expr": expression, "eval_time": "20m", "exp_samples": expected}]
+    )
 
 
 def test_alerts_fire_on_lost_groups_and_crash_loops_but_not_on_scale_down(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """What a server with --siblings tells SGLang-Kevlar's router, in the reply to the router's poll of ``/v1/loads``.
 
-That route needs what a client needs, so the report names no host and no address.
+That route needs what a client needs, so the report has nothing that ``/kevlar/status`` would not show to a client.
 """
 
 from __future__ import annotations
@@ -29,3 +29,5 @@ class SiblingReport(msgspec.Struct, frozen=True):
     promotion_token_s: Annotated[float, Meta(ge=0, le=1)] = 0.0
     #: whether the server is shutting down
     is_leaving: bool = False
+    #: the server's --host-label; empty with an --admin-port, which hides the status from clients
+    host: Annotated[str, Meta(max_length=64)] = ""

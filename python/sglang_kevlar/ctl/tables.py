@@ -217,8 +217,11 @@ def _borrowed(failovers: Sequence[Json]) -> list[str]:
 
 def _failover(failover: Json) -> list[str]:
     stall = failover.get("stall_ms") or {}
+    node = f" on {_cell(failover['host'])}" if failover.get("host") else ""
     return [
-        *(_cell(failover.get(name)) for name in ("at", "group", "cause")),
+        _cell(failover.get("at")),
+        _cell(failover.get("group")) + node,
+        _cell(failover.get("cause")),
         _milliseconds(failover.get("detect_ms")),
         *(_cell(failover.get(name)) for name in ("redirected", "recomputed_tokens", "restored_tokens")),
         *(_milliseconds(stall.get(name)) for name in ("p50", "max")),

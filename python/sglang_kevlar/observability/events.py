@@ -233,6 +233,7 @@ class FailoverEvents:
             rid=rid,
             from_group=record.group,
             from_epoch=record.epoch,
+            **({"from_host": record.host} if record.host else {}),
             group=group,
             epoch=epoch,
             delivered_tokens=delivered_tokens,

@@ -21,20 +21,28 @@ from itertools import product
 from types import SimpleNamespace
 from typing import Any, Literal, get_args
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import FailureKind
 from sglang_kevlar.core.group_messages import GroupFormed, LossKind
 from sglang_kevlar.core.interfaces import DiscardOutcome
 from sglang_kevlar.core.waiting import WaitReason
+from sglang_kevlar.observability.hosts import KnownHosts
 
 #: Gauges that are 1 for each set of labels to which a condition applies: their help text and their labels.
 CONDITIONS = {
-    "group_host": ("The node on which a worker group runs, by its --host-label.", ("group", "host")),
+    "group_host": ("The node on which a worker group runs.", ("group", "host")),
+    "sibling_protection": ("What this server's siblings would do for it if it failed now.", ("state",)),
     "feature_off": ("An optional feature is off in a worker group.", ("group", "feature", "cause")),
     "batch_limit": ("A worker group runs smaller batches after crashes, as with these flags.", ("group", "flags")),
     "group_weights_differ": ("A restart has left an external worker with other weights than the rest.", ("group",)),
     "device_quarantined": ("A GPU is out of service (quarantined).", ("host", "device", "uuid")),
     "group_displaced": ("A worker group runs on other or fewer GPUs than it was configured with.", ("name", "layout")),
 }
+
+#: Gauges whose series are shown only while they are not 0, because every rollout brings new labels.
+_SHOWN_UNLESS_ZERO = ("sglang_kevlar_sibling_requests", "sglang_kevlar_group_host")
+#: the losses that say nothing about a host
+_PLANNED_LOSSES = ("operator", "left")
 
 #: files of gauges that only count while their process lives; SGLang uses the modes livesum and mostrecent
 _LIVE_GAUGE = re.compile(r"gauge_(?:live[a-z]*|mostrecent)_(\d+)\.db")
@@ -124,8 +132,11 @@ class NoMetrics:
     def borrowed(self) -> None:
         """A request was sent to a sibling's replica."""
 
-    def siblings(self, borrowed: Mapping[str, int], lent: Mapping[str, int]) -> None:
-        """By sibling: the requests of this server that it runs now, and its requests that run here."""
+    def siblings(self, available: int, borrowed: Mapping[str, int], lent: Mapping[str, int]) -> None:
+        """How many siblings this server can borrow from. By sibling: the requests that run there, and here for it."""
+
+    def hosts(self, groups: Iterable[Mapping[str, Any]]) -> None:
+        """Where the groups run now. ``groups``: as in the status."""
 
     def hand_off(self, group: int, pause_s: float, recomputed_tokens: int) -> None:
         """A request has its first token from a decode group, after a handoff from the prefill group ``group``."""
@@ -217,13 +228,17 @@ class PrometheusMetrics(NoMetrics):
 
         self._conditions = {name: (gauge(name, *described), set[Any]()) for name, described in CONDITIONS.items()}
         self._failovers = counter("failovers_total", "Failures of worker groups.", ("group", "cause"))
+        self._host_failures = counter(
+            "host_failures_total", "Unplanned failures of worker groups, by their node.", ("host", "replica")
+        )
+        self._hosts = KnownHosts()
         self._redirects = counter("redirects_total", "Requests migrated from a failed worker group.", ("group",))
         self._queue_moves = counter(
             "queue_moves_total", "Requests moved from the queue of a full worker group.", ("group",)
         )
         self._approximate = counter("approximate_answers_total", "Migrated requests whose output may have changed.")
         self._borrowed = counter("borrowed_requests_total", "Times that a request was sent to a sibling's replica.")
-        self._lenders = gauge("siblings_available", "Siblings that lend this server a replica.", mode="livemax")
+        self._lenders = gauge("siblings_available", "Siblings whose replica this server can borrow.", mode="livemax")
         of_siblings = "Requests that run on a sibling (borrowed), or run here for one (lent)."
         self._of_siblings = gauge("sibling_requests", of_siblings, ("direction", "sibling"), "livesum")
         #: the labels of that gauge whose value is not 0
@@ -363,6 +378,15 @@ class PrometheusMetrics(NoMetrics):
     def failover(self, group: int, cause: str, detection_s: float) -> None:
         self._failovers.labels(group, cause).inc()
         self._detection.observe(detection_s)
+        if cause not in _PLANNED_LOSSES and group in self._hosts.of_group:
+            self._host_failures.labels(*self._hosts.of_group[group]).inc()
+
+    def hosts(self, groups: Iterable[Mapping[str, Any]]) -> None:
+        self._hosts.update(groups, clock.monotonic())
+        of_group = self._hosts.of_group
+        for labels in set(of_group.values()):
+            self._host_failures.labels(*labels)
+        self.conditions("group_host", {(str(group), labels.host) for group, labels in of_group.items() if labels.host})
 
     def redirect(self, group: int) -> None:
         self._redirects.labels(group).inc()
@@ -384,8 +408,8 @@ class PrometheusMetrics(NoMetrics):
     def borrowed(self) -> None:
         self._borrowed.inc()
 
-    def siblings(self, borrowed: Mapping[str, int], lent: Mapping[str, int]) -> None:
-        self._lenders.set(len(borrowed))
+    def siblings(self, available: int, borrowed: Mapping[str, int], lent: Mapping[str, int]) -> None:
+        self._lenders.set(available)
         counts = {("borrowed", name): count for name, count in borrowed.items() if count}
         counts |= {("lent", name): count for name, count in lent.items() if count}
         for labels in self._busy_siblings | counts.keys():
@@ -450,8 +474,10 @@ class PrometheusMetrics(NoMetrics):
         for metric in metrics:
             if shown is not None:
                 metric.samples = [one for one in metric.samples if _group_of(metric.name, one.labels) in shown]
-            if metric.name == "sglang_kevlar_sibling_requests":  # every rollout brings new names
+            if metric.name in _SHOWN_UNLESS_ZERO:
                 metric.samples = [sample for sample in metric.samples if sample.value]
+            if metric.name == "sglang_kevlar_host_failures":
+                metric.samples = [sample for sample in metric.samples if sample.labels["host"] in self._hosts.shown]
             if metric.name == "sglang:num_queue_reqs":
                 # Some gateways read only one series of this gauge, so a frontend's is shown only while it has requests.
                 metric.samples = [

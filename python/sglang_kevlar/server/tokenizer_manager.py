@@ -257,9 +257,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         while True:
             self.metrics.keep(self.groups.ids())
             groups = self.groups.snapshot()
-            # An external worker has only an address, and each new pod would leave a series behind.
-            labelled = [group for group in groups if group["host"] and group["link"] != "http"]
-            self.metrics.conditions("group_host", {(str(group["id"]), group["host"]) for group in labelled})
+            self.metrics.hosts(groups)
             for group in groups:
                 if group["shadow"] is not None:
                     self.metrics.kv(group["id"], shadow_gauges(group["shadow"]))

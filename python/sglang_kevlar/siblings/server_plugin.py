@@ -38,6 +38,7 @@ from sglang_kevlar.siblings.lender import Lender
 from sglang_kevlar.siblings.lent_requests import LentRequests
 from sglang_kevlar.siblings.locations import Location
 from sglang_kevlar.siblings.outputs import BorrowerMessages, LentOutputs
+from sglang_kevlar.siblings.protection import Protection, protection_of
 from sglang_kevlar.siblings.protocol import DiscardKv, KeyKind
 from sglang_kevlar.siblings.route import LendingRoute, Links
 from sglang_kevlar.siblings.router_report import ReportedHolder, ReportInLoads, server_id
@@ -224,8 +225,29 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         requests_on = self._failover.groups.router.requests_on
         return {sibling.name: requests_on(sibling.id) for sibling in self._source.linked() if sibling.lends}
 
+    def _count_usable(self) -> int:
+        if self._why_not_borrow():
+            return 0
+        return sum(1 for each in self._source.linked() if each.lends and not self._borrower.why_unusable(each))
+
+    def _protection(self) -> Protection:
+        groups, source = self._failover.groups, self._source
+        holders = set(map(groups.shadow_holder, groups.channels))
+        # Replicas of one server hold each other's KV, which is no safer than with a sibling on their node.
+        locations = dict.fromkeys(groups.channels, self._own.location)
+        locations |= {sibling.id: source.location_of(sibling) for sibling in source.linked()}
+        return protection_of(
+            self._own.location,
+            has_replica=groups.router.any_serves(),
+            has_lender=self._count_usable() > 0,
+            shares_kv=self._exchanges_kv(),
+            kv_holder=next((location for group, location in locations.items() if group in holders), None),
+        )
+
     def update_metrics(self) -> None:
-        self._frontend.metrics.siblings(self._count_borrowed(), self._lender.count_requests())
+        metrics = self._frontend.metrics
+        metrics.siblings(self._count_usable(), self._count_borrowed(), self._lender.count_requests())
+        metrics.conditions("sibling_protection", {(self._protection(),)})
 
     def _report(self) -> SiblingReport:
         self._handover.on_router_poll()
@@ -236,6 +258,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             holder=self._holder.server,
             promotion_token_s=max((load.promotion_token_s for load in loads), default=0.0),
             is_leaving=self._frontend.manager.gracefully_exit,
+            host="" if self._plan.kevlar.admin_port else self._own.location.node,
         )
 
     def status(self) -> dict[str, Any]:
@@ -247,6 +270,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             "name": self._own.name,
             **_describe_location(self._own.location),
             "key": self._own.key_kind,
+            "protection": self._protection(),
             "listed": len(self._source.neighbours.listed),
             "why_not_borrowing": self._why_not_borrow() or None,
             "why_not_lending": self._lender.why_not() or None,
@@ -273,7 +297,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         return {
             "name": sibling.name,
             "address": sibling.address,
-            **_describe_location(self._source.neighbours.locations.get(sibling.address, Location())),
+            **_describe_location(self._source.location_of(sibling)),
             "group": sibling.id,
             "reason": sibling.reason or self._borrower.why_unusable(sibling) or None,
             "requests": groups.router.requests_on(sibling.id),

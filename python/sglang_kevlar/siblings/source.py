@@ -18,6 +18,7 @@ from sglang_kevlar.core.group_source import GroupSource, Place, QueuedChannel
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.siblings.locations import Location
 from sglang_kevlar.siblings.neighbours import MAX_SIBLINGS, Neighbours
 from sglang_kevlar.siblings.protocol import (
     Cancel,
@@ -133,7 +134,7 @@ class SiblingChannel(QueuedChannel):
 
     def __init__(self, sibling: Sibling, lifecycle: GroupLifecycle, source: SiblingGroups) -> None:
         assert sibling.link is not None and sibling.replica is not None
-        super().__init__(lifecycle, Place(sibling.name, local=False))
+        super().__init__(lifecycle, Place(sibling.name, host=source.location_of(sibling).node, local=False))
         self._link = sibling.link
         self._lent_epoch = sibling.replica.epoch
         self._source = source
@@ -199,6 +200,9 @@ class SiblingGroups(GroupSource):
         for sibling in self.linked():
             assert sibling.link is not None
             sibling.link.close()
+
+    def location_of(self, sibling: Sibling) -> Location:
+        return self.neighbours.locations.get(sibling.address, Location())
 
     def linked(self) -> list[Sibling]:
         """The best holder of KV first."""

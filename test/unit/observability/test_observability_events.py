@@ -68,8 +68,11 @@ def lines(caplog: pytest.LogCaptureFixture) -> Any:
     ]
 
 
-def test_a_failover_names_the_node_in_its_line(world: World, lines: Any) -> None:
-    world.events.failover(group=0, epoch=1, cause="killed", kind="exit", detect_ms=0.0, rids=[], host="node-7")
+def test_a_failover_and_its_redirects_name_the_node(world: World, lines: Any) -> None:
+    world.events.failover(group=0, epoch=1, cause="killed", kind="exit", detect_ms=0.0, rids=["a"], host="node-7")
+    world.events.redirected("a", group=1, epoch=1, delivered_tokens=3)
+    world.events.resumed("a", 0, 0)
+    assert [line["from_host"] for line in lines("redirect")] == ["node-7"]
     assert [line["host"] for line in lines("failover")] == ["node-7"]
 
 

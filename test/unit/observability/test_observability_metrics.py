@@ -10,6 +10,7 @@ import pytest
 
 from kevlar_testing.fakes.metrics_steps import run, values
 from kevlar_testing.small_disk import with_small_disk
+from sglang_kevlar.observability.hosts import MAX_HOSTS, KnownHosts
 from sglang_kevlar.observability.metrics import forget_dead_processes
 
 pytestmark = pytest.mark.gate
@@ -55,6 +56,30 @@ def test_labelled_counters_start_at_zero(tmp_path: Path) -> None:
     after = values(["start", "join_groups", "record_events"], tmp_path)
     changed = {name for name, value in after.items() if before.get(name) != value}
     assert len(changed) > 10 and {before.get(name) for name in changed} == {0}
+
+
+def test_a_failure_stays_with_its_node_when_another_pod_gets_the_groups_id(tmp_path: Path) -> None:
+    """Group 7 fails, and group 8 leaves on purpose."""
+
+    def of_hosts(*steps: str) -> dict[str, float]:
+        (directory := tmp_path / str(len(steps))).mkdir()
+        found = values(["start", "join_pods", "record_events", *steps], directory)
+        return {name.removeprefix("sglang_kevlar_"): value for name, value in found.items() if 'host="' in name}
+
+    of_node_b = {
+        'host_failures_total{host="node-b",replica="remote"}': 0,
+        'group_host{group="7",host="node-b"}': 1,
+        'group_host{group="8",host="node-b"}': 1,
+    }
+    assert of_hosts("replace_pod_7") == {'host_failures_total{host="node-a",replica="remote"}': 1, **of_node_b}
+    assert of_hosts("wait_an_hour", "replace_pod_7") == of_node_b
+
+
+def test_hosts_beyond_the_limit_get_no_name() -> None:
+    hosts = KnownHosts()
+    for number in range(MAX_HOSTS + 1):
+        hosts.update([{"id": 0, "host": f"node-{number}", "link": "http"}], now=1000.0 * number)
+    assert hosts.shown == {hosts.of_group[0].host} == {""}
 
 
 def test_sglangs_queue_gauge_has_a_series_of_the_frontend_while_it_holds_requests(tmp_path: Path) -> None:

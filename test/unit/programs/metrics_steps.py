@@ -56,7 +56,8 @@ class Steps:
 
         for name, (_, labels) in CONDITIONS.items():
             self.metrics.conditions(name, {labels})
-        self.metrics.siblings({"pod-1": 1}, {})
+        self.metrics.siblings(1, {"pod-1": 1}, {})
+        self.metrics.hosts([{"id": 0, "host": "host", "link": "local"}])
         self.metrics.queue_move(0)
         self.metrics.recovered(0, "reset", "")
 
@@ -78,6 +79,17 @@ class Steps:
         self.metrics.refused("no_group")
         for _ in range(5):
             self.metrics.failover(1, "exit", 0.01)
+
+    def join_pods(self) -> None:
+        self.metrics.hosts([{"id": 7, "host": "node-a", "link": "http"}, {"id": 8, "host": "node-b", "link": "http"}])
+
+    def replace_pod_7(self) -> None:
+        self.metrics.hosts([{"id": 7, "host": "node-b", "link": "http"}, {"id": 8, "host": "node-b", "link": "http"}])
+
+    def wait_an_hour(self) -> None:
+        from sglang_kevlar.core import clock
+
+        clock.monotonic = lambda: time.monotonic() + 3600
 
     def report_load(self) -> None:
         load = SimpleNamespace(num_running_reqs=3, num_waiting_reqs=4, token_usage=0.5, gen_throughput=60.0)

@@ -225,7 +225,8 @@ def test_relisting_pods_does_not_remove_the_workers_of_another_selector(tmp_path
 
 def test_pod_url_and_readiness_are_read_from_the_pod_status() -> None:
     status = {"podIP": "fd00::1", "phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
-    pod = {"metadata": {"name": "a", "namespace": "n", "uid": "x"}, "status": status}
+    pod = {"metadata": {"name": "a", "namespace": "n", "uid": "x"}, "spec": {"nodeName": "node-7"}, "status": status}
     found = msgspec.convert({"metadata": {"resourceVersion": "5"}, "items": [pod]}, PodList)
     assert found.items[0].url(80) == "http://[fd00::1]:80" and found.items[0].is_ready
+    assert found.items[0].spec.node_name == "node-7"
     assert not msgspec.convert({"metadata": {}}, Pod).is_ready

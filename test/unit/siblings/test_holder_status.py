@@ -11,6 +11,8 @@ from kevlar_testing.fakes import frontend_fakes  # noqa: F401  # before sglang
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.ctl import tables
+from sglang_kevlar.siblings.locations import Location
+from sglang_kevlar.siblings.protection import protection_of
 from sglang_kevlar.siblings.server_plugin import SiblingsPlugin
 
 CHOSEN = SimpleNamespace(place=Place("b:30000"))
@@ -33,3 +35,19 @@ def test_ctl_status_says_why_no_sibling_holds_the_kv(sibling_kv, chosen, holder,
     status = {"borrows_from": [], "lends_to": [], "unused": [], "listed": 2}
     status |= {"why_not_borrowing": None, "why_not_lending": None, "why_no_kv_holder": plugin._why_no_kv_holder()}
     assert tables._siblings(status)[2:] == ([f"no sibling holds this server's KV: {reason}"] if reason else [])
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({}, "protected"),
+        ({"kv_holder": Location("one")}, "same_node"),
+        ({"kv_holder": None}, "no_kv_holder"),
+        ({"kv_holder": None, "shares_kv": False}, "kv_not_shared"),
+        ({"has_lender": False, "shares_kv": False}, "no_sibling"),
+        ({"has_replica": False}, "no_replica"),
+    ],
+)
+def test_a_pod_is_protected_only_with_a_lender_and_its_kv_on_another_node(change, expected) -> None:
+    facts = {"has_replica": True, "has_lender": True, "shares_kv": True, "kv_holder": Location("two")}
+    assert protection_of(Location("one"), **facts | change) == expected

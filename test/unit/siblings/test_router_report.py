@@ -18,7 +18,7 @@ from sglang_kevlar.siblings.router_report import MAX_CATCH_UP_S, ReportedHolder,
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
-REPORT = SiblingReport("a", holder="b", promotion_token_s=1e-6)
+REPORT = SiblingReport("a", holder="b", promotion_token_s=1e-6, host="node-7")
 
 
 @pytest.mark.parametrize(
@@ -50,6 +50,7 @@ async def test_the_router_keeps_a_workers_last_valid_report(monkeypatch):
         loads[0]["num_running_reqs"] = 3
         await eventually(lambda: lifecycle.foreign_requests)
         assert lifecycle.sibling == REPORT
+        assert front.workers[0].host == "node-7"
 
 
 class Pod:

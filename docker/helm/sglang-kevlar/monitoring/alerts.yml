@@ -1,22 +1,48 @@
+# A critical alert means that clients are harmed. Targets with the same `service` label, in one `namespace`, stand in for
+# each other; the Prometheus operator sets both. A target without that label counts as the only one of its kind.
 groups:
   - name: sglang-kevlar
     rules:
       - alert: KevlarFrontendGone
-        expr: up{job="sglang-kevlar"} == 0
+        expr: up{job="sglang-kevlar"} == 0 unless on (namespace, service) up{job="sglang-kevlar", service!=""} == 1
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "Frontend {{ $labels.instance }} is down: Prometheus cannot scrape it"
+          summary: "Frontend {{ $labels.instance }} is down, and no other one of its service is up"
           description: The launcher restarts the frontend, and its worker groups keep running. Check the launcher's log.
 
       - alert: KevlarNoGroupServes
         # A router whose workers were all removed has no series of any group, but it always reports held requests.
-        expr: (max by (instance) (sglang_kevlar_group_ready) or 0 * max by (instance) (sglang_kevlar_held_requests)) == 0
+        # Siblings or the other frontends of its service cover an outage as long as no request waits here.
+        expr: |
+          (max by (instance) (sglang_kevlar_group_ready) or 0 * max by (instance) (sglang_kevlar_held_requests)) == 0
+          unless on (instance) (
+            sglang_kevlar_held_requests == 0 and on (instance) sglang_kevlar_siblings_available > 0
+            or sglang_kevlar_held_requests == 0 and on (namespace, service) sglang_kevlar_group_ready{service!=""} == 1
+          )
         for: 10s
         labels: {severity: critical}
         annotations:
           summary: "No worker group (model replica) of {{ $labels.instance }} is ready"
           description: Requests are held for --hold-timeout, then fail with 503. `cause` in /kevlar/status says why each group is down.
+
+      - alert: KevlarInstanceDown
+        # What the two alerts above leave out, once it has lasted longer than a start.
+        expr: max by (instance) (up{job="sglang-kevlar"}) == 0 or max by (instance) (sglang_kevlar_group_ready) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not served for 15 minutes"
+          description: Other pods may be covering for it. Check its log and its node.
+
+      - alert: KevlarPodUnprotected
+        # The other states follow from the flags and the pods' nodes, or have alerts of their own.
+        expr: sglang_kevlar_sibling_protection{state=~"no_sibling|no_kv_holder"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Siblings do not protect {{ $labels.instance }}: {{ $labels.state }}"
+          description: After a crash its requests would wait for the restart (no_sibling), or be recomputed (no_kv_holder). ctl status says why.
 
       - alert: KevlarCapacityLost
         # A sum instead of one alert per group, because a standby group does not serve until another group fails.

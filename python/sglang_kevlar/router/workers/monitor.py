@@ -11,6 +11,7 @@ stays in any case, and keeps the epoch from ending.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import math
 from collections import deque
@@ -464,7 +465,7 @@ class WorkerMonitor:
                 _, content = await channel.http.ask(_LOADS_PATH, seconds=POLL_TIMEOUT_S, headers=asks)
                 channel.set_loads(content["loads"])
                 self._note_sibling_report(lifecycle, content.get(REPORT_FIELD))
-                device = content.get("accelerator") or channel.place.host
+                device = content.get("accelerator") or self.http.host.name
                 lifecycle.hardware = lifecycle.hardware or hardware_name(device, channel.server.info)
             except (OSError, LookupError, TypeError, msgspec.ValidationError):
                 channel.set_loads([])  # older releases lack this route, or ask the scheduler
@@ -489,6 +490,8 @@ class WorkerMonitor:
     def _note_sibling_report(self, lifecycle: GroupLifecycle, reported: object) -> None:
         with suppress(msgspec.ValidationError):
             lifecycle.sibling = msgspec.convert(reported, SiblingReport)
+            if (channel := self.channel) is not None:
+                channel.place = dataclasses.replace(channel.place, host=self._worker.host)
             self._follow_ending(lifecycle, lifecycle.sibling)
 
     async def _poll_sibling_report(self) -> None:

@@ -11,7 +11,6 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
-from urllib.parse import urlsplit
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock
@@ -149,8 +148,7 @@ class ExternalWorkers(GroupSource):
     def open(self, ready: GroupReady) -> WorkerChannel:
         g, monitor = ready.lifecycle.known, self._monitors[ready.group]
         assert isinstance(g, ExternalWorker)
-        host = urlsplit(g.url).hostname or ""
-        place = Place(g.url, host=host, local=False, version=f"sglang {monitor.facts.version}")
+        place = Place(g.url, host=g.host, local=False, version=f"sglang {monitor.facts.version}")
         polls = partial(monitor.is_alive, ready.lifecycle), partial(monitor.is_replaced_by_proxy, ready.lifecycle)
         pairs = self.pairs if monitor.facts.worker_type == "decode" else None
         epoch = WorkerEpoch(ready.lifecycle, place, monitor.facts, monitor.http, *polls, pairs, monitor.ranks)
@@ -167,7 +165,7 @@ class ExternalWorkers(GroupSource):
         why_out = group.withheld or group.unfit or lifecycle.cause or lifecycle.ending or lifecycle.why_suspect
         return {
             "name": group.url,
-            "host": urlsplit(group.url).hostname,
+            "host": group.host,
             "version": "" if monitor is None else f"sglang {monitor.facts.version}",
             "link": "http",
             "cause": why_out or group.weights_report,

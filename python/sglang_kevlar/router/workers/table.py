@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from itertools import count
+from urllib.parse import urlsplit
 
 import msgspec
 from msgspec.structs import replace
@@ -54,6 +55,8 @@ class WorkerAddress(msgspec.Struct, frozen=True):
     pod: str = ""
     #: The label selector that matched that pod.
     labels: str = ""
+    #: That pod's node.
+    node: str = ""
 
 
 def addresses_from_flags(args: KevlarArgs, key: str | None) -> list[WorkerAddress]:
@@ -100,6 +103,12 @@ class ExternalWorker(KnownGroup):
     @property
     def key(self) -> str:
         return self.url
+
+    @property
+    def host(self) -> str:
+        """The worker's node, as the worker or Kubernetes names it; otherwise the host in its URL."""
+        reported = "" if self.lifecycle.sibling is None else self.lifecycle.sibling.host
+        return reported or self.named.node or urlsplit(self.url).hostname or ""
 
     def readmit(self) -> None:
         if self.is_outdated:

@@ -98,6 +98,7 @@ class StandaloneRouter:
             self._history.look()
             workers = self.workers.table.groups
             self._metrics.keep(workers)
+            self._metrics.hosts(self.workers.snapshot())
             self.workers.report_weights(self._metrics)
             self._metrics.requests({group: self.relay.load(worker) for group, worker in workers.items()})
             if (facts := self.workers.last_joined) is not None:

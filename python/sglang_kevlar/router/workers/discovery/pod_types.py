@@ -26,9 +26,14 @@ class Status(msgspec.Struct, frozen=True):
     conditions: list[Condition] = []
 
 
+class Spec(msgspec.Struct, frozen=True, rename="camel"):
+    node_name: str = ""
+
+
 class Pod(msgspec.Struct, frozen=True):
     metadata: Metadata
     status: Status = Status()
+    spec: Spec = Spec()
 
     @property
     def name(self) -> str:

@@ -153,7 +153,8 @@ class PodWatch:
     def _live(self, pod: Pod) -> LivePod | None:
         if pod.is_gone or not pod.status.address:
             return None
-        return LivePod(WorkerAddress(pod.url(self._port), self._key, pod.name, self.labels), pod.is_ready)
+        address = WorkerAddress(pod.url(self._port), self._key, pod.name, self.labels, pod.spec.node_name)
+        return LivePod(address, pod.is_ready)
 
 
 def _check(status: int, body: bytes | msgspec.Raw) -> None:
