@@ -97,9 +97,10 @@ def _problem(message: Any, vocab_size: int) -> str | None:
         tokens = np.frombuffer(message.input_ids, dtype=np.int64)
         if not len(tokens) and messages_api.session_params(message) is None:  # a session may have the whole prompt
             return "the prompt has no tokens"
-        # As unsigned numbers, negative tokens are the largest.
-        if len(tokens) and not 0 <= (token := int(tokens[tokens.view(np.uint64).argmax()])) < vocab_size:
-            return f"the prompt has a token {token}, but {valid}"
+        if len(tokens):
+            token = int(tokens[tokens.view(np.uint64).argmax()])  # as unsigned numbers, negative tokens are the largest
+            if not 0 <= token < vocab_size:
+                return f"the prompt has a token {token}, but {valid}"
     if not isinstance(message, TokenizedGenerateReqInput):
         return None
     if message.top_logprobs_num > vocab_size:

@@ -28,7 +28,8 @@ logger = logging.getLogger(__name__)
 #: for the check that a sibling's store can be reached
 CONNECT_TIMEOUT_S = 3.0
 #: The delay between two checks doubles up to the second value. The first may fail because the store is still starting.
-FIRST_RETRY_S, MAX_RETRY_S = 1.0, 30.0
+FIRST_RETRY_S = 1.0
+MAX_RETRY_S = 30.0
 #: Each side of a ZeroMQ connection begins with this, apart from the padding between the first byte and the last.
 _ZMTP_SIGNATURE = b"\xff" + bytes(8) + b"\x7f"
 _UNREACHABLE = (

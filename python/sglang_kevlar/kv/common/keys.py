@@ -22,8 +22,10 @@ KEY_BYTES = 16
 STEM_BYTES = 14
 #: minimum tokens per block; larger pages make larger blocks
 MIN_BLOCK_TOKENS = 16
-#: The keys of so many bytes of tokens are cached together, for so many such segments: two million tokens in 25 MiB.
-SEGMENT_BYTES, CACHED_SEGMENTS = 8192, 2048
+#: The keys of so many bytes of tokens are cached together.
+SEGMENT_BYTES = 8192
+#: two million tokens, in 25 MiB
+CACHED_SEGMENTS = 2048
 CHECKPOINT_SUFFIX = b"\0checkpoint"
 #: the name of the weights during a self-check; no frontend uses it
 CHECK_CONTENT = "self-check"

@@ -22,8 +22,10 @@ from sglang_kevlar.kv.replication.status import ShadowReader
 
 logger = logging.getLogger(__name__)
 
-#: how often the ranks' links to a borrowed holder are checked, and how long they may be missing
-LINK_CHECK_INTERVAL_S, LINK_TIMEOUT_S = 1.0, 3.0
+#: how often the ranks' links to a borrowed holder are checked
+LINK_CHECK_INTERVAL_S = 1.0
+#: how long those links may be missing
+LINK_TIMEOUT_S = 3.0
 #: after this, the published counters show what a rank has done before
 COUNTERS_DELAY_S = 1.2 * PUBLISH_INTERVAL_S
 

@@ -281,7 +281,8 @@ class ShadowSender:
         while not self._stopping:
             is_well = self._guarded(wait) and self._guarded(self._step)
             for second in senders[1:]:
-                is_well &= second._guarded(on_wake) and second._guarded(second._step)
+                if not (second._guarded(on_wake) and second._guarded(second._step)):
+                    is_well = False
             if not is_well:
                 time.sleep(1)
             self._counters.lag_ms = self._lag_ms()

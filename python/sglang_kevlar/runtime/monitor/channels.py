@@ -109,12 +109,16 @@ class GroupChannel(Channel):
             yield
         finally:
             self._batch = None
-            # The socket had room for the message, so it refuses only if the scheduler has exited since.
-            with contextlib.suppress(zmq.Again):
-                for part, message in enumerate(() if self.closed else batch, 1):
-                    io_struct.sock_send(
-                        self._requests, message, zmq.NOBLOCK | (zmq.SNDMORE if part < len(batch) else 0)
-                    )
+            self._send_as_one(batch)
+
+    def _send_as_one(self, batch: list[Any]) -> None:
+        if self.closed:
+            return
+        # The socket was writable, so it refuses only if the scheduler has exited since.
+        with contextlib.suppress(zmq.Again):
+            for part, message in enumerate(batch, 1):
+                more = zmq.SNDMORE if part < len(batch) else 0
+                io_struct.sock_send(self._requests, message, zmq.NOBLOCK | more)
 
     def _has_message(self) -> bool:
         return bool(int(self._outputs.get(zmq.EVENTS)) & zmq.POLLIN)
