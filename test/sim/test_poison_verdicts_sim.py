@@ -15,10 +15,10 @@ from kevlar_testing.sim.faulty_pods import break_pod, repair_pod
 from kevlar_testing.sim.siblings_fleet import NO_RETRIES, REACTION_S, SMG, ClientRequest, Fleet, play_fleet
 from kevlar_testing.sim.siblings_pod import Pod
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.blame import MAX_SECOND_OPINION_WAIT_S
 from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.feature_switches import SAFE_MODE_CRASHES
 from sglang_kevlar.core.heartbeat import Observation, Phase
+from sglang_kevlar.core.proof import MAX_SECOND_OPINION_WAIT_S
 
 pytestmark = pytest.mark.gate
 slow = pytest.mark.slow
@@ -93,13 +93,31 @@ def test_another_pod_serves_what_a_pod_fails_on_every_time(fault: Poison, has_si
 
 @each_fault
 def test_without_siblings_the_failure_of_a_canary_gives_503_after_two_crashes(fault: Poison) -> None:
+    """Or after four, if the client has a token by then."""
+
     async def scenario(fleet: Fleet) -> None:
         faulty, *_ = await start(fleet)
         break_pod(faulty, fault)
         assert (await ask(fleet, faulty)).error == "no_group"
-        assert verdicts(faulty)[0] is Verdict.REPLICA and faulty.harm.total() == 2
+        assert verdicts(faulty)[0] is Verdict.REPLICA and faulty.harm.total() == (2 if fault.from_length is None else 4)
         repair_pod(faulty)
         assert (await ask(fleet, faulty)).error == ""
+
+    play_fleet(scenario, router=NO_RETRIES, has_siblings=False)
+
+
+def test_a_stream_that_has_begun_outlives_the_first_failure_of_a_canary() -> None:
+    """No router could retry it, and the fault may end, as in safe mode."""
+
+    async def scenario(fleet: Fleet) -> None:
+        faulty, *_ = await start(fleet)
+        fleet.send(stream := fleet.new_request(500, PROMPT_TOKENS, is_stream=True), faulty)
+        await asyncio.sleep(1)
+        break_pod(faulty, FAULTS["aborts in prefill"])
+        faulty.kill_rank()
+        await fleet.until(lambda: Verdict.REPLICA in verdicts(faulty), "the canary fails")
+        repair_pod(faulty)
+        assert (await end_of(fleet, stream)).error == ""
 
     play_fleet(scenario, router=NO_RETRIES, has_siblings=False)
 

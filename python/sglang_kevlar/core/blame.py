@@ -18,14 +18,7 @@ the default --poison-deaths of 2:
 * An incident during an audit's probe is a strike too, but singles out no request: the probe may be the cause.
 * A failure soon after a reset convicts no request, and costs none a failover: the reset may be the cause.
 
-A broken server can give all of this evidence by itself, and in a fleet the others could serve the request. So there the
-evidence is only a *charge*, and a conviction needs one of these proofs:
-
-* The request has failed on another server too. If a sibling lends its replica, the request waits for this *second
-  opinion*. A lender's own finding is a charge as well, which the borrower's replica has to confirm.
-* Without such a sibling, a canary (`core.canaries`) has run well between the request's last two failures.
-
-If the request passes instead, or the canary fails, the replica is to blame.
+In a fleet, all of this is only a charge, which `core.proof` has to prove.
 """
 
 from __future__ import annotations
@@ -34,7 +27,7 @@ import logging
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import Enum, auto
 from itertools import pairwise
 from typing import NamedTuple
@@ -42,15 +35,16 @@ from typing import NamedTuple
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_limits import BatchLimits, may_be_load
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT
-from sglang_kevlar.core.canaries import Canaries
 from sglang_kevlar.core.digest_cache import DigestCache
 from sglang_kevlar.core.evidence import EpochId, Incident, Stage, Strike, Verdict
-from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import GroupLost
+from sglang_kevlar.core.proof import Cases
 from sglang_kevlar.core.settings import FailoverSettings
+from sglang_kevlar.core.stages import MIN_INTAKE_CRASH_S, may_hang_in_prefill, possible_exit_s, stage_of
 from sglang_kevlar.core.stall import Stall
 
 logger = logging.getLogger(__name__)
@@ -58,13 +52,6 @@ logger = logging.getLogger(__name__)
 #: A request is a suspect until it has had more tokens than this. Its first token says little: a resume begins with a
 #: prefill, and the decode step may be what fails.
 CLEAN_TOKENS = 32
-#: A group may crash on receiving a request, before it schedules the request. A request is suspected of that only if it
-#: was sent between these two numbers of seconds before the crash. A sooner crash has another cause, for instance that
-#: several groups were killed at once.
-MIN_INTAKE_CRASH_S = 0.005
-MAX_INTAKE_CRASH_S = 2.0
-#: A crashed rank may take this long to exit. After a segmentation fault, tvm_ffi needs seconds to print a backtrace.
-MAX_EXIT_S = 10.0
 #: Two failures overlap if the second began no later than this after the first group was declared lost.
 OVERLAP_S = 1.0
 #: A request that shows no output is not tried if it ran longer than this before its last strike. Each trial would take
@@ -76,8 +63,6 @@ DOUBTFUL_CONVICTIONS = 3
 LOOP_INTERVAL_S = 120.0
 #: how many incidents can still be found by their epoch; a strike keeps its own for longer
 MAX_INCIDENTS = 256
-#: how long a request waits for a sibling's capacity; after that, a canary has to do
-MAX_SECOND_OPINION_WAIT_S = 30.0
 
 _AT_INTAKE = "as soon as they were given it"
 _WITHOUT_TOKEN = "while running it, with no token delivered in between"
@@ -113,16 +98,6 @@ class Conviction(NamedTuple):
     epochs: list[EpochId]
 
 
-@dataclass
-class Case:
-    """A charge against a request, until it is proven or dropped."""
-
-    #: the one with the `Strike.charge`
-    strike: Strike
-    opened_at: float
-    awaits_second_opinion: bool
-
-
 class Judge:
     def __init__(
         self, settings: FailoverSettings, journal: Journal, served_s: Callable[[], float] = clock.monotonic
@@ -133,13 +108,11 @@ class Judge:
         self._max_redirects = settings.max_redirects
         #: the streak that needs a trial; a first failure never does
         self._trial_streak = max(2, settings.poison_deaths)
-        #: How many tokens clear a request of a charge. The journal may have lagged behind the scheduler that crashed.
-        self._case_tokens = CLEAN_TOKENS + settings.journal_interval
         #: Other frontends have requests on the same groups, so being the only request here proves nothing.
         self._sees_all_requests = not journal.mark
         self.limits = BatchLimits(served_s)
-        #: None outside a fleet, where a charge by an own group needs no proof
-        self.canaries: Canaries | None = None
+        # The journal may have lagged behind the scheduler that crashed.
+        self.cases = Cases(journal, clean_tokens=CLEAN_TOKENS + settings.journal_interval)
         #: what the clients of poison requests were told
         self.convicted: DigestCache[str] = DigestCache(served_s)
         #: the strikes of suspects whose clients have left, or were told to retry
@@ -147,9 +120,6 @@ class Judge:
         self._incidents: OrderedDict[EpochId, Incident] = OrderedDict()
         #: the accused requests, each with the incident that will convict it
         self._accused: dict[InFlight, Incident] = {}
-        self._cases: dict[InFlight, Case] = {}
-        #: the suspects whose canary has failed, until `take_victims`
-        self._victims: list[InFlight] = []
         #: The requests that wait for the verdict on an accused one, each with that one. Its retries wait, because a
         #: crash of another group would look like an outage. Its bystanders wait if they need their failovers back.
         self._awaiting_verdict: dict[InFlight, InFlight] = {}
@@ -202,7 +172,7 @@ class Judge:
         incident = self.incident(group, epoch)
         incident.began_at = began_at
         for request in requests:
-            self._strike(request, incident, _stage_of(request, began_at, is_crash=False), is_counted=False)
+            self._strike(request, incident, stage_of(request, began_at, is_crash=False), is_counted=False)
 
     def on_recovery(self, group: int, epoch: int, evidence: str = "its stall has ended by itself") -> None:
         """A group makes progress again, so its incident was none of a request's doing."""
@@ -219,7 +189,7 @@ class Judge:
         """
         incident = self.incident(request.attempt.group, request.attempt.epoch)
         is_borrowed = request.ran_on is not None and request.ran_on.known.is_borrowed
-        if self.canaries is None and not is_borrowed:
+        if self.cases.canaries is None and not is_borrowed:
             earlier = [strike.incident for strike in self._streak(request)]
             return self._convict(request, failure, [*earlier, incident])
         incident.identified = request.attempt.wire_rid, failure
@@ -241,8 +211,8 @@ class Judge:
     def on_success(self, request: InFlight) -> None:
         """A request has run to its end."""
         self._convictions_in_a_row.clear()
-        if self.canaries is not None:
-            self.canaries.on_success(request)
+        if self.cases.canaries is not None:
+            self.cases.canaries.on_success(request)
 
     def on_unfinished(self, request: InFlight, others: Iterable[InFlight]) -> InFlight | None:
         """A request has ended early. If it is a suspect, one retry gets its strikes.
@@ -264,7 +234,7 @@ class Judge:
         """If the request is the retry of a suspect, it gets that one's strikes."""
         if (strikes := self._left_strikes.take(request.digest)) is not None:
             self._inherit(request, strikes)
-        for accused in (*self._accused, *self._cases):
+        for accused in (*self._accused, *self.cases):
             is_as_long = accused is not request and accused.entry.prompt_tokens == request.entry.prompt_tokens
             if is_as_long and accused.digest() == request.digest():
                 self._awaiting_verdict[request] = accused
@@ -279,10 +249,11 @@ class Judge:
         return self._incidents[group, epoch]
 
     def standing(self, request: InFlight) -> Standing:
-        if request in self._accused or request in self._awaiting_verdict:
+        if request in self._accused or request in self._awaiting_verdict or self.cases.awaits_verdict(request):
             return Standing.ACCUSED
-        if self._cases and (standing := self._standing_in_case(request)) is not None:
-            return standing
+        if request in self.cases:
+            is_for_sibling = self.cases.awaits_second_opinion(request)
+            return Standing.NEEDS_SECOND_OPINION if is_for_sibling else Standing.NEEDS_ISOLATION
         if not request.entry.strikes:
             return Standing.FREE
         is_last_try = self._is_last_try(request)
@@ -302,7 +273,7 @@ class Judge:
 
     def needs_canary(self, request: InFlight) -> bool:
         """Whether the request's next failure on an own group could lead to a charge."""
-        if self.canaries is None or not request.entry.strikes:
+        if self.cases.canaries is None or not request.entry.strikes:
             return False
         if self.standing(request).is_tried:
             return True
@@ -311,18 +282,12 @@ class Judge:
 
     def awaits_canary(self, request: InFlight, lifecycle: GroupLifecycle) -> bool:
         """Whether the request must not go to this group yet. No suspect runs beside a canary, which it might crash."""
-        if self.canaries is None or lifecycle.known.is_borrowed:
+        if self.cases.canaries is None or lifecycle.known.is_borrowed:
             return False
         epoch_id = lifecycle.group, lifecycle.epoch
-        if epoch_id in self.canaries.running:
+        if epoch_id in self.cases.canaries.running:
             return self.has_streak(request)
         return self.needs_canary(request) and not self._has_canary(request, epoch_id)
-
-    def take_victims(self) -> list[tuple[InFlight, Failure]]:
-        """The suspects whose canary has failed too, each with its error if no other group can take it."""
-        victims, self._victims = self._victims, []
-        why = "this server's replica fails on a harmless request too: try another server"
-        return [(each, Failure(503, f"request {each.entry.rid}: {why}", "no_group", RETRY_AFTER_S)) for each in victims]
 
     def take_convictions(
         self, now: float, may_be_outage: Callable[[float], bool], has_lender: Callable[[InFlight], bool]
@@ -343,11 +308,14 @@ class Judge:
             if not is_cleared and (charge := self._charge_against(request)) is not None:
                 strike = next(each for each in reversed(request.entry.strikes) if each.incident is incident)
                 strike.charge = charge
-                self._open_case(request, strike, now)
-        settled = (self._settle(request, case, now, has_lender) for request, case in list(self._cases.items()))
-        convictions = [each for each in settled if each is not None]
+                self.cases.open(request, strike, now)
+
+        def may_get_second_opinion(request: InFlight) -> bool:
+            return self.standing(request) is Standing.ACCUSED or has_lender(request)  # no lender takes an accused one
+
+        convictions = [self._convict_charged(*proven) for proven in self.cases.take_proven(now, may_get_second_opinion)]
         if self._awaiting_verdict:
-            pending, awaiting = {*self._accused, *self._cases}, self._awaiting_verdict.items()
+            pending, awaiting = {*self._accused, *self.cases}, self._awaiting_verdict.items()
             self._awaiting_verdict = {other: accused for other, accused in awaiting if accused in pending}
         return convictions
 
@@ -366,7 +334,7 @@ class Judge:
         here = request.attempt.group, request.attempt.epoch
         has_failed_elsewhere = any(strike.incident.id != here for strike in self._streak(request))
         is_suspect = has_failed_elsewhere or self.standing(request) is not Standing.FREE
-        return not is_suspect and not _may_hang_in_prefill(request, stall)
+        return not is_suspect and not may_hang_in_prefill(request, stall)
 
     def is_unexplained(self, incidents: Sequence[Incident], requests: Iterable[InFlight]) -> bool:
         """Whether nothing is to blame for any of a group's ``incidents``, and neither load nor a request may yet be."""
@@ -427,7 +395,8 @@ class Judge:
 
     def _weigh_canary(self, incident: Incident, suspects: Sequence[InFlight]) -> None:
         """Clear the suspects that a canary has stood in for, if it has failed and nothing else explains that."""
-        if self.canaries is None or (canary := self.canaries.running.pop(incident.id, None)) is None:
+        canaries = self.cases.canaries
+        if canaries is None or (canary := canaries.running.pop(incident.id, None)) is None:
             return
         may_be_others = any(len(self._streak(each)) > 1 for each in suspects)
         may_be_load = bool(suspects) and (incident.verdict is Verdict.LOAD or self.limits.may_explain(incident))
@@ -435,17 +404,13 @@ class Judge:
         if may_be_others or may_be_load or is_explained or incident.began_at < canary.sent_at:
             return
         for request in canary.suspects:
-            own = [strike.incident for strike in self._trial_strikes(request) if not strike.incident.is_borrowed]
-            _blame_replica(own, f"a canary has failed too, on {incident}")
-            # Another frontend's suspect may have crashed the canary, which must not end a stream.
-            if self._sees_all_requests or not request.delivered_tokens or request.may_start_again:
-                self._victims.append(request)
+            self.cases.on_canary_failed(request, self._trial_strikes(request), incident)
 
     def _has_canary(self, request: InFlight, epoch_id: EpochId) -> bool:
         """Whether a canary has run well in this epoch since the request's last failure."""
-        if self.canaries is None or not (strikes := _evidence_against(request)):
+        if self.cases.canaries is None or not (strikes := _evidence_against(request)):
             return False
-        return self.canaries.has_passed(epoch_id, since=strikes[-1].incident.began_at)
+        return self.cases.canaries.has_passed(epoch_id, since=strikes[-1].incident.began_at)
 
     def _crash_before(self, incident: Incident, previous: Incident | None, lifecycle: GroupLifecycle) -> EpochId | None:
         for other in reversed(self._incidents.values()):
@@ -467,9 +432,9 @@ class Judge:
 
     def _strike_all(self, requests: Sequence[InFlight], incident: Incident, loss: GroupLost) -> list[InFlight]:
         """Returns the requests against which the loss is evidence."""
-        exit_s = _possible_exit_s(requests, incident.began_at)
+        exit_s = possible_exit_s(requests, incident.began_at)
         for request in requests:
-            stage = _stage_of(request, incident.began_at, loss.is_crash, exit_s)
+            stage = stage_of(request, incident.began_at, loss.is_crash, exit_s)
             self._strike(request, incident, stage, is_counted=not loss.is_on_purpose)
         return [request for request in requests if request.entry.strikes[-1].is_evidence]
 
@@ -484,7 +449,7 @@ class Judge:
         wire_rid, charge = incident.identified or (None, None)
         if wire_rid == request.attempt.wire_rid:
             strike.charge = charge
-            self._open_case(request, strike, clock.monotonic())
+            self.cases.open(request, strike, clock.monotonic())
         self._journal.add_strike(entry, strike)
 
     def _inherit(self, request: InFlight, strikes: Sequence[Strike]) -> None:
@@ -492,7 +457,7 @@ class Judge:
         inherited = [replace(strike) for strike in strikes]
         self._journal.inherit_strikes(request.entry, inherited)
         if charged := [strike for strike in inherited if strike.charge is not None]:
-            self._open_case(request, charged[-1], clock.monotonic())
+            self.cases.open(request, charged[-1], clock.monotonic())
 
     def _streak(self, request: InFlight, max_gap: int = CLEAN_TOKENS) -> list[Strike]:
         """The latest strikes with at most ``max_gap`` tokens between them and after the last, the oldest first.
@@ -574,51 +539,6 @@ class Judge:
             return Failure(500, f"request {rid}: moved {self._max_redirects} times, the limit", "redirect_limit")
         return None
 
-    # ---- cases ---------------------------------------------------------------------------------------------------
-
-    def _open_case(self, request: InFlight, strike: Strike, now: float) -> None:
-        may_be_lent = self.canaries is not None and not strike.incident.is_borrowed
-        self._cases[request] = Case(strike, now, may_be_lent and self._journal.attempts_left(request.entry) >= 0)
-
-    def _standing_in_case(self, request: InFlight) -> Standing | None:
-        if (case := self._cases.get(request)) is None:
-            # The requests of a call may be copies of each other, and fail together anyway.
-            has_charged_call = request.call is not None and any(each.call is request.call for each in self._cases)
-            return Standing.ACCUSED if has_charged_call else None
-        if self._is_proven(request, case):
-            return Standing.ACCUSED
-        return Standing.NEEDS_SECOND_OPINION if case.awaits_second_opinion else Standing.NEEDS_ISOLATION
-
-    def _is_proven(self, request: InFlight, case: Case) -> bool:
-        charged = case.strike
-        if self.canaries is None:
-            return not charged.incident.is_borrowed
-        # A server that dies whole may not have said that it had started the request.
-        reached = (each for each in request.entry.strikes if each.is_open and each.run_s >= 0)
-        alike = [each for each in reached if abs(each.tokens - charged.tokens) <= self._case_tokens]
-        is_charged_here = any(each.charge is not None and not each.incident.is_borrowed for each in alike)
-        has_failed_elsewhere = any(each.incident.is_borrowed for each in alike)
-        return is_charged_here and (has_failed_elsewhere or (charged.follows_canary and not case.awaits_second_opinion))
-
-    def _settle(
-        self, request: InFlight, case: Case, now: float, has_lender: Callable[[InFlight], bool]
-    ) -> Conviction | None:
-        """Close the case if its outcome is known."""
-        entry, strike = request.entry, case.strike
-        has_left = self._journal.get(entry.rid) is not entry
-        if case.awaits_second_opinion and entry.attempt is None and self.standing(request) is not Standing.ACCUSED:
-            is_overdue = now - case.opened_at > MAX_SECOND_OPINION_WAIT_S
-            case.awaits_second_opinion = not is_overdue and has_lender(request)
-        has_ended_well = request.ended and not request.abort_requested
-        if strike.is_open and self._is_proven(request, case):
-            del self._cases[request]
-            return self._convict_charged(request, strike)
-        if strike.is_open and (has_ended_well or request.delivered_tokens - strike.tokens > self._case_tokens):
-            _blame_replica([strike.incident], f"request {entry.rid[:128]!r} has run well on {request.ran_on}")
-        if has_left or not strike.is_open:
-            del self._cases[request]
-        return None
-
     def _convict_charged(self, request: InFlight, strike: Strike) -> Conviction:
         assert strike.charge is not None
         streak = self._streak(request)
@@ -646,12 +566,6 @@ def _evidence_against(request: InFlight) -> list[Strike]:
     return [strike for strike in strikes if strike.incident.facts.site == strikes[-1].incident.facts.site]
 
 
-def _blame_replica(incidents: Sequence[Incident], evidence: str) -> None:
-    for incident in incidents:
-        incident.verdict = Verdict.REPLICA
-        logger.warning("Verdict on %s: the replica. Evidence: %s.", incident, evidence)
-
-
 def _is_fresh(request: InFlight) -> bool:
     """Whether a client waits for the request's first token, and nothing speaks against the request."""
     return not (request.delivered_tokens or request.abort_requested or _evidence_against(request))
@@ -670,46 +584,6 @@ def _verdict_on(loss: GroupLost) -> Verdict:
         return loss.facts.diagnosis.verdict
     is_signal = loss.facts.is_from_outside or loss.kind == "stopped"
     return Verdict.NOBODY if is_signal else Verdict.OPEN
-
-
-def _possible_exit_s(requests: Sequence[InFlight], noticed_at: float) -> float:
-    """How long before it was noticed a group may have crashed: since its last token, unless it had other work."""
-    exit_s = MAX_EXIT_S
-    for request in requests:
-        stage = _stage_of(request, noticed_at, is_crash=False)
-        if stage in (Stage.PREFILL, Stage.UNSEEN):
-            return 0.0
-        if stage is Stage.DECODE and not request.is_probe:
-            exit_s = min(exit_s, noticed_at - request.waits_since)
-    return max(0.0, exit_s)
-
-
-def _stage_of(request: InFlight, began_at: float, is_crash: bool, exit_s: float = 0.0) -> Stage:
-    entry = request.entry
-    if entry.had_token and not entry.is_progress_presumed:
-        return Stage.DECODE
-    run_s = began_at - request.attempt.sent_at
-    if run_s < 0:
-        return Stage.ABSENT
-    if entry.started:
-        return Stage.UNSEEN if entry.is_progress_presumed else Stage.PREFILL
-    has_just_arrived = not entry.ever_started and MIN_INTAKE_CRASH_S <= run_s <= MAX_INTAKE_CRASH_S + exit_s
-    return Stage.INTAKE if is_crash and has_just_arrived else Stage.ABSENT
-
-
-def _may_hang_in_prefill(request: InFlight, stall: Stall) -> bool:
-    """Whether the stalled group may be taking in this request, or prefilling it."""
-    if stall.site == "detokenizer":
-        return False  # it holds back the first token of every prefill that ends
-    sent_at = request.attempt.sent_at
-    match _stage_of(request, stall.certain_since, is_crash=False):
-        case Stage.PREFILL:
-            return True
-        case Stage.UNSEEN:
-            return sent_at >= stall.prefilled_before
-        case Stage.ABSENT:
-            return stall.intake_since <= sent_at <= stall.certain_since
-    return False
 
 
 def _log_verdict(incident: Incident, loss: GroupLost, suspects: int, prime_suspect: InFlight | None) -> None:

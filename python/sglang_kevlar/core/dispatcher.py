@@ -264,7 +264,7 @@ class Dispatcher(Generic[RequestT]):
         for conviction in self.judge.take_convictions(clock.monotonic(), self._may_be_outage, has_lender):
             self.convict(conviction)
         self.waiting.requeue(self.trials.review())
-        for victim, failure in self.judge.take_victims():
+        for victim, failure in self.judge.cases.take_victims():
             rid = victim.entry.rid
             if rid in self.waiting and self.in_flight[rid] is victim and not self.eligibility.is_served(victim):
                 self.refuse(self.in_flight[rid], failure)

@@ -6,7 +6,7 @@ suspects and bisects them; their outputs are discarded. A request is the poison 
 runs alone, and a harmless request passes afterwards. If memory has run out and every request passes in a smaller batch,
 the cause is the load.
 
-A faulty replica can give the same result, so the frontend of a fleet's server asks for further proof (`core.blame`).
+A faulty replica can give the same result, so the frontend of a fleet's server asks for further proof (`core.proof`).
 """
 
 from __future__ import annotations
