@@ -161,6 +161,15 @@ async def test_a_stream_that_the_others_refuse_returns(
         assert await stream == RIGHT
 
 
+async def test_a_worker_that_shuts_down_is_not_taken_for_a_paused_one(siblings: Any) -> None:
+    """Or a stream that has just moved to it would get a pause's abort or mark."""
+    async with siblings() as fleet:
+        terminate(fleet, 0)
+        monitor = fleet.registry.source._monitors[0]
+        await eventually(lambda: monitor._says_unready and lifecycle(fleet, 0).ending)
+        await eventually(lambda: not monitor.channel.may_be_paused)
+
+
 async def test_without_a_holder_streams_stay_on_a_worker_that_shuts_down(siblings: Any) -> None:
     async with siblings() as fleet:
         stream, group, worker = await begin_stream(fleet)

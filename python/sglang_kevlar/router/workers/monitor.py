@@ -378,7 +378,8 @@ class WorkerMonitor:
 
     def _note_pause(self) -> None:
         """It takes seconds to confirm a pause, and much less to find another reason why a worker is unready."""
-        has_other_reason = self.lacks_replica or (bool(self.unready) and self.paused_since is None)
+        is_ending = bool(self._worker.lifecycle.ending)
+        has_other_reason = self.lacks_replica or is_ending or (bool(self.unready) and self.paused_since is None)
         if self.channel is not None:
             self.channel.may_be_paused = self._says_unready and not has_other_reason
 
