@@ -78,3 +78,8 @@ def test_drop_in_pods_go_through_a_long_restart_with_the_probes_of_public_manife
 @pytest.mark.usefixtures("cluster_host")
 def test_siblings_lose_no_request_through_30_kills_a_scale_up_and_a_rolling_update() -> None:
     assert play_without_loss("--nodes=2", "siblings") >= 30, "a killed rank served no stream"
+
+
+@pytest.mark.usefixtures("cluster_host")
+def test_siblings_behind_routers_hand_over_responses_that_outlast_their_grace_period() -> None:
+    assert play_without_loss("--deletions=3", "handover") > 0

@@ -6,6 +6,7 @@
     .venv/bin/python tools/cluster try probes        restart drop-in pods under the probes of public manifests
     .venv/bin/python tools/cluster try siblings      kill ranks of pods that cover for each other; scale and update them
     .venv/bin/python tools/cluster try handover      delete and update such pods behind our router, under long responses
+    .venv/bin/python tools/cluster try --since REF   upgrade the chart, and such pods and routers, from that commit
     .venv/bin/python tools/cluster up                start a cluster; then apply, kubectl, helm, node, down
     .venv/bin/python tools/cluster check -f FILE     validate a manifest with an API server; needs no root or cluster
 
@@ -24,6 +25,7 @@ from pathlib import Path
 
 import handover
 import nodes
+import release
 import scenarios
 import siblings
 from control_plane import check
@@ -47,6 +49,7 @@ def _parse() -> argparse.Namespace:
         if name == "try":
             command.add_argument("scenarios", nargs="*", help=f"default: all of {', '.join(SCENARIOS)}")
             command.add_argument("--deletions", type=int, default=30, help=f"how many pods `{HANDOVER}` deletes")
+            command.add_argument("--since", metavar="REF", help="upgrade from this commit; runs no scenario by default")
     command = commands.add_parser("apply")
     command.add_argument("manifests", choices=sorted(folder.name for folder in MANIFESTS.iterdir()))
     for name in PASSED_ON:
@@ -65,7 +68,7 @@ def _parse() -> argparse.Namespace:
 
 
 def _try(cluster: Cluster, args: argparse.Namespace) -> int:
-    names = args.scenarios or SCENARIOS
+    names = args.scenarios or ([] if args.since else SCENARIOS)
     if unknown := set(names).difference(SCENARIOS):
         raise SystemExit(f"error: unknown scenario {', '.join(sorted(unknown))}; choose from {', '.join(SCENARIOS)}")
     alone = not cluster.runs
@@ -78,6 +81,7 @@ def _try(cluster: Cluster, args: argparse.Namespace) -> int:
         has_passed = PROBES not in names or subprocess.run(probe_sets).returncode == 0
         has_passed &= SIBLINGS not in names or siblings.play(cluster)
         has_passed &= HANDOVER not in names or handover.play(cluster, args.deletions)
+        has_passed &= not args.since or release.play(cluster, args.since)
         has_passed &= scenarios.play(cluster, [name for name in names if name in scenarios.ALL])
         return 0 if has_passed else 1
     finally:

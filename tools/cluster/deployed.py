@@ -165,12 +165,12 @@ class Deployed:
         ask = f'wget -qO- --header="Authorization: Bearer $SGLANG_KEVLAR_ADMIN_API_KEY" http://127.0.0.1:30000{path}'
         return json.loads(self.kubectl("exec", pod, "--", "/busybox", "sh", "-c", ask))
 
-    def streams(self, service: str, name: str) -> Streams:
+    def streams(self, service: str, name: str, folder: str = "streams", flags: Sequence[str] = ()) -> Streams:
         """``name``: as for `apply`. Clients of a release send the key that the chart has generated."""
         entry = '--template={{index .data "api-key" | base64decode}}'
         api_key = self.kubectl("get", "secret", f"{name}-keys", entry) if name in RELEASES else ""
         address = self.kubectl("get", "service", service, "-o", "jsonpath={.spec.clusterIP}")
-        return Streams(f"http://{address}:30000", api_key)
+        return Streams(f"http://{address}:30000", api_key, FOLDER / folder, flags)
 
 
 class Result(NamedTuple):
@@ -181,7 +181,7 @@ class Result(NamedTuple):
 class Streams:
     """Clients outside the cluster. The constructor returns once they have received their first responses."""
 
-    def __init__(self, url: str, api_key: str, folder: Path = FOLDER / "streams", flags: Sequence[str] = ()) -> None:
+    def __init__(self, url: str, api_key: str, folder: Path, flags: Sequence[str]) -> None:
         """``folder`` and ``flags`` are arguments of streams.py."""
         command = [*nodes.inside("cp"), sys.executable, Path(__file__).with_name("streams.py"), url, folder, *flags]
         self._process = subprocess.Popen(

@@ -6,23 +6,39 @@ and retry nothing. Besides the responses, the routers' records are checked: each
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from typing import Any
 
 import yaml
 from deployed import Deployed, Streams
-from images import manifest_tag
-from probe_sets import PORT
+from images import DROP_IN, manifest_tag
 from siblings import DEPLOYMENT, MANIFEST, NAME, use_tiny_model, wait_for
-from whole_cluster import FOLDER, Cluster
+from whole_cluster import Cluster
 
 ROUTER = "kevlar-router"
 PODS = 4
 GRACE_PERIOD_S = 30
-#: A paced step takes over 0.1 s, so the eight long responses last over two minutes.
-CLIENTS = ("--streams=40", "--shortest=1200", "--longest=1300")
+#: A paced step then takes over 0.2 s, so the eight long responses last over two minutes.
+SLOWDOWN = 6
+CLIENTS = ("--streams=40", "--shortest=600", "--longest=650")
 #: the kinds of failover that are no failure
 PLANNED = {"left", "operator"}
+
+
+def adapt(manifests: str, router_tag: str, pod_tag: str) -> dict[tuple[str, str], dict[str, Any]]:
+    """The objects of the rendered Kustomization, by kind and name, with paced engines and these images."""
+    objects = {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(manifests)}
+    use_tiny_model(objects["Deployment", NAME], SLOWDOWN)
+    (pod,), (router,) = (
+        objects["Deployment", name]["spec"]["template"]["spec"]["containers"] for name in (NAME, ROUTER)
+    )
+    pod["image"] = f"sglang-kevlar:{pod_tag}"
+    pod["args"].append("--incremental-streaming-output")  # for exact counts in each event
+    router["image"] = f"sglang-kevlar:{router_tag}"
+    router["args"].append("--router-mode=relay")  # this image has SGLang
+    router["resources"]["requests"]["cpu"] = "100m"
+    return objects
 
 
 class _Fleet:
@@ -32,28 +48,22 @@ class _Fleet:
         self._manifests = self._kubectl("kustomize", MANIFEST.parent)
         #: the routers' failovers so far, by router, group and time; their histories are short
         self._failovers: dict[tuple[str, int, str], dict[str, Any]] = {}
+        #: the longest time from a deletion until its pods were gone
+        self.slowest_exit_s = 0.0
 
     def deploy(self) -> None:
-        objects = list(yaml.safe_load_all(self._manifests))
-        deployments = {each["metadata"]["name"]: each for each in objects if each["kind"] == "Deployment"}
-        use_tiny_model(deployments[NAME])
-        deployments[NAME]["spec"]["replicas"] = PODS
-        pod = deployments[NAME]["spec"]["template"]["spec"]
-        pod["terminationGracePeriodSeconds"] = GRACE_PERIOD_S
-        pod["containers"][0]["args"].append("--incremental-streaming-output")  # for exact counts in each event
-        (router,) = deployments[ROUTER]["spec"]["template"]["spec"]["containers"]
-        router["image"] = f"sglang-kevlar:{manifest_tag()}"
-        router["args"].append("--router-mode=relay")  # this image has SGLang
-        router["resources"]["requests"]["cpu"] = "100m"
-        self._kubectl("apply", "-f", "-", given=yaml.safe_dump_all(objects))
+        objects = adapt(self._manifests, manifest_tag(), DROP_IN)
+        pods = objects["Deployment", NAME]["spec"]
+        pods["replicas"] = PODS
+        pods["template"]["spec"]["terminationGracePeriodSeconds"] = GRACE_PERIOD_S
+        self._kubectl("apply", "-f", "-", given=yaml.safe_dump_all(objects.values()))
         self._wait_until_whole()
 
     def remove(self) -> None:
         self._kubectl("delete", "--cascade=foreground", "-f", "-", given=self._manifests)
 
     def clients(self) -> Streams:
-        address = self._kubectl("get", "service", ROUTER, "--output=jsonpath={.spec.clusterIP}")
-        return Streams(f"http://{address}:{PORT}", "", FOLDER / "handover-streams", CLIENTS)
+        return self._deployed.streams(ROUTER, NAME, "handover-streams", CLIENTS)
 
     def delete_pods(self, count: int) -> None:
         """The busiest pod goes, and every other time the holder of its KV goes with it."""
@@ -64,10 +74,13 @@ class _Fleet:
             victims = [busiest]
             if deleted % 3 and deleted + 1 < count:
                 victims += _holders(statuses[busiest])
+            began = time.monotonic()
             self._kubectl("delete", "pod", *victims)
+            exit_s = time.monotonic() - began
+            self.slowest_exit_s = max(self.slowest_exit_s, exit_s)
             self._wait_until_whole()
             deleted += len(victims)
-            print(f"deleted {' and '.join(victims)}: {deleted} of {count}", flush=True)
+            print(f"deleted {' and '.join(victims)}, gone after {exit_s:.0f} s: {deleted} of {count}", flush=True)
 
     def update(self) -> None:
         old = self._pods()
@@ -108,14 +121,17 @@ def play(cluster: Cluster, deletions: int) -> bool:
     clients = fleet.clients()
     fleet.delete_pods(deletions)
     after_deletions = clients.result()
-    print(f"handover: {deletions} deleted pods: {after_deletions.output}", flush=True)
+    exits = f"gone after at most {fleet.slowest_exit_s:.0f} s"
+    print(f"handover: {deletions} deleted pods, {exits}: {after_deletions.output}", flush=True)
     fleet.update()
     after_update = clients.end()
     print(f"handover: a rolling update: {after_update.output}", flush=True)
     failovers = fleet.failovers()
     kinds = Counter(each["kind"] for each in failovers)
-    moved = sum(each["redirected"] for each in failovers)
-    print(f"handover: the routers moved {moved} requests, in failovers of the kinds {dict(kinds)}", flush=True)
+    counts = ("redirected", "restored_tokens", "recomputed_tokens")
+    moved, restored, recomputed = (sum(each[name] for each in failovers) for name in counts)
+    print(f"handover: the routers moved {moved} requests, in failovers of the kinds {kinds.most_common()}", flush=True)
+    print(f"handover: {restored} of their tokens were restored, and {recomputed} recomputed", flush=True)
     all_right = after_deletions.is_right and after_update.is_right and moved > 0 and kinds.keys() <= PLANNED
     if all_right:
         fleet.remove()

@@ -26,6 +26,8 @@ REGISTRY = "docker.io/library/"
 NEXT = "next"
 #: the tag of the image that stands for the build target of that name
 DROP_IN = "drop-in"
+#: the tags of an earlier commit's two images
+EARLIER, EARLIER_DROP_IN = "earlier", "earlier-drop-in"
 
 
 def manifest_tag() -> str:
@@ -60,7 +62,22 @@ def make(folder: Path, tag: str) -> list[Path]:
     return [
         _write(folder / "now.tar", [SANDBOX, f"{REGISTRY}sglang-kevlar:{tag}"], _as_kevlar(code / "now")),
         _write(folder / "next.tar", [f"{REGISTRY}sglang-kevlar:{NEXT}"], _as_kevlar(code / NEXT)),
-        _write(folder / "drop-in.tar", [f"{REGISTRY}sglang-kevlar:{DROP_IN}"], _as_drop_in(code)),
+        _write(folder / "drop-in.tar", [f"{REGISTRY}sglang-kevlar:{DROP_IN}"], _as_drop_in(code, code / "now")),
+    ]
+
+
+def make_earlier(folder: Path, commit: str) -> tuple[Path, list[Path]]:
+    """Check a commit out where the containers see it. Returns that folder, and the archives of its images."""
+    code = folder / "code"
+    tree, files = code / EARLIER, folder / "earlier-files.tar"
+    shutil.rmtree(tree, ignore_errors=True)
+    tree.mkdir()
+    run("git", "-C", ROOT, "archive", f"--output={files}", commit, "python", "docker")
+    run("tar", "-xf", files, "-C", tree)
+    run(sys.executable, "-m", "compileall", "-q", tree / "python")
+    processes = {EARLIER: _as_kevlar(tree / "python"), EARLIER_DROP_IN: _as_drop_in(code, tree / "python")}
+    return tree, [
+        _write(folder / f"{tag}.tar", [f"{REGISTRY}sglang-kevlar:{tag}"], each) for tag, each in processes.items()
     ]
 
 
@@ -76,9 +93,9 @@ def _as_kevlar(code: Path) -> _Process:
     return _Process("1000:0", "/home/kevlar", [f"PYTHONPATH={code}", "USER=kevlar"])
 
 
-def _as_drop_in(code: Path) -> _Process:
+def _as_drop_in(code: Path, packages: Path) -> _Process:
     return _Process(
-        "0", "/root", [f"PYTHONPATH={code / DROP_IN}:{code}/now", "USER=root", "SGLANG_KEVLAR_REPLACE=auto"]
+        "0", "/root", [f"PYTHONPATH={code / DROP_IN}:{packages}", "USER=root", "SGLANG_KEVLAR_REPLACE=auto"]
     )
 
 

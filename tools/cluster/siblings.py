@@ -18,7 +18,7 @@ from deployed import Deployed, Streams
 from images import DROP_IN, ROOT
 from probe_sets import LOADED, PORT
 from services import until
-from whole_cluster import FOLDER, Cluster
+from whole_cluster import Cluster
 
 from sglang_cpu import pacing
 
@@ -29,19 +29,22 @@ DEPLOYMENT = f"deployment/{NAME}"
 FLAGS = ("--dtype=float32", "--max-total-tokens=20000", "--sleep-on-idle", "--next-epoch=off")
 #: Pods with and without this flag do not lend to each other.
 OTHER_FLAG = "--context-length=2048"
-#: The engines are paced, so that responses last seconds and the ranks mostly sleep.
-PACE = {"name": pacing.VARIABLE, "value": "slowdown=3,load_s=0.1"}
 CLIENTS = ("--streams=15", "--longest=200")
 TIMEOUT_S = 300
 POLL_INTERVAL_S = 1
 
 
-def use_tiny_model(deployment: dict[str, Any]) -> None:
+def pace(slowdown: int) -> dict[str, str]:
+    """The variable that paces an engine, so that responses last seconds and the ranks mostly sleep."""
+    return {"name": pacing.VARIABLE, "value": f"slowdown={slowdown},load_s=0.1"}
+
+
+def use_tiny_model(deployment: dict[str, Any], slowdown: int = 3) -> None:
     """Adapt the Deployment of `MANIFEST` to this cluster."""
     (container,) = deployment["spec"]["template"]["spec"]["containers"]
     container["image"] = f"sglang-kevlar:{DROP_IN}"
     container["args"] += FLAGS
-    container["env"].append(PACE)
+    container["env"].append(pace(slowdown))
     del container["resources"]
 
 
@@ -60,8 +63,7 @@ class _Fleet:
         self._kubectl("delete", "-f", MANIFEST, "--cascade=foreground")
 
     def clients(self) -> Streams:
-        address = self._kubectl("get", "service", NAME, "--output=jsonpath={.spec.clusterIP}")
-        return Streams(f"http://{address}:{PORT}", "", FOLDER / "sibling-streams", CLIENTS)
+        return self._deployed.streams(NAME, NAME, "sibling-streams", CLIENTS)
 
     def kill_ranks(self, count: int) -> None:
         for _ in range(count):
