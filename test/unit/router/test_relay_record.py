@@ -99,7 +99,7 @@ class Pod:
                 await write(pending)
                 pending = b""
                 await self._stop()
-            data = (VOID_LINE if position == self.voids_at else b"k:%d\n" % position) + self.events[position]
+            data = (VOID_LINE if position == self.voids_at else b"k:[%d]\n" % position) + self.events[position]
             if start and position == start:
                 data = COUNTS_LINE_START + b"3 97\n" + data
             elif chance.random() < 0.1:
@@ -123,7 +123,7 @@ class Pod:
         assert isinstance(json.loads(asked.body[point.record_bytes :]), dict)
         lines = asked.body[: point.record_bytes].replace(KEEP_ALIVE_LINE, b"").split()
         passed_on = b"".join(self.events[: len(lines)])
-        is_whole = lines == [b"k:%d" % position for position in range(len(lines))]
+        is_whole = lines == [b"k:[%d]" % position for position in range(len(lines))]
         is_proven = (len(passed_on), zlib.crc32(passed_on)) == (point.event_bytes, point.event_crc)
         return len(lines) if is_whole and is_proven and not self.refusal else None
 

@@ -30,6 +30,8 @@ _DELTA_STARTS = {
     path: {len(b"%x" % size) + size + 4: b"%x\r\nevent: %b\n" % (size, name) for size in range(64, 512)}
     for path, name in (("/v1/messages", b"content_block_delta"), ("/v1/responses", b"response.output_text.delta"))
 }
+#: How nearly all lines of a record begin. None of these has a meaning for the router.
+_USUAL_LINE_START = LINE_START + b"["
 #: Matches an HTTP chunk with one event, and at most one line of a record, which has no meaning for the router.
 _match_carrying_chunk = re.compile(
     rb"[0-9a-f]+\r\n((?!%b)%b.+\n|)((?:event: .+\n)?data: .+\n\n\r\n)" % (re.escape(COUNTS_LINE_START), LINE_START)
@@ -122,10 +124,9 @@ class DirectPath:
 
     def copy_without_record(self, data: bytes) -> bool:
         """`copy` for a stream that carries a record."""
-        found = _match_carrying_chunk(data)
-        if found is not None and found.end() == len(data):
-            lines, event = found.groups()
-            chunks = b"%x\r\n%b" % (len(event) - 2, event)
+        line, _, event = data.partition(b"\n")[2].partition(b"\n")
+        if line[:3] == _USUAL_LINE_START and event.find(b"\n") == len(event) - 4:  # one event of one line follows
+            lines, chunks = line + b"\n", b"%x\r\n%b" % (len(event) - 2, event)
         else:
             lines, chunks = _split_chunks(data)
         if not chunks:

@@ -57,11 +57,12 @@ class CarriedRecord:
 
     def strip(self, data: bytes) -> bytes:
         """Keep the lines among these whole events, and return the events."""
-        if data.startswith(LINE_START):
+        if not data.startswith(b":") and _LATER_LINE.search(data) is None:  # nearly always
+            if not data.startswith(LINE_START):
+                return data
             end = data.find(b"\n") + 1
-            if _LATER_LINE.search(data, end - 1) is None:  # nearly always
-                self._take_line(data[:end])
-                return data[end:]
+            self._take_line(data[:end])
+            return data[end:]
         for line in filter(None, _NO_EVENT.findall(data)):
             self._take_line(line)
         return _NO_EVENT.sub(b"", data)
