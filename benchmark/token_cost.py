@@ -110,10 +110,14 @@ async def ask(port: int, tokens: int = SHORT, delay: float = 0.0) -> None:
         raise RuntimeError(f"an answer is wrong: {text[:200]!r}")
 
 
+def serving(frontends: Callable[[], list[int]]) -> list[int]:
+    """A standby frontend imports SGLang some time after the start, and serves nothing."""
+    return [pid for pid in frontends() if "--turn-fd" not in psutil.Process(pid).cmdline()]
+
+
 async def burst(port: int, frontends: Callable[[], list[int]], streams: int, tokens: int) -> float:
     """CPU time of the frontends for an answer, in us."""
-    # A standby frontend imports SGLang some time after the start, and serves nothing.
-    pids = [pid for pid in frontends() if "--turn-fd" not in psutil.Process(pid).cmdline()]
+    pids = serving(frontends)
     before = sum(map(cpu_seconds, pids))
     await asyncio.gather(*(ask(port, tokens, SPREAD * number / streams) for number in range(streams)))
     return 1e6 * (sum(map(cpu_seconds, pids)) - before) / streams
@@ -183,7 +187,7 @@ async def measure_records(setups: dict[str, tuple[Router, Pod]], args: argparse.
         costs: dict[str, dict[str, list[float]]] = {"router": {}, "pod's frontend": {}}
         for _ in range(args.rounds):
             for name, (router, pod) in setups.items():
-                pod_pids = pod.frontends()
+                pod_pids = serving(pod.frontends)
                 before = sum(map(cpu_seconds, pod_pids))
                 of_router = await burst(router.port, router.frontends, streams, LENGTH)
                 of_pod = 1e6 * (sum(map(cpu_seconds, pod_pids)) - before) / streams
