@@ -5,7 +5,6 @@ The imports are inside the functions, because a feature's package may be absent,
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING
 
 from sglang_kevlar.config import keys
@@ -85,9 +84,9 @@ def _stream_plugins(
     found: list[ServerPlugin] = [ResumableStreamsPlugin(runs)]
     if plan.kevlar.siblings is not None and (key := keys.load(plan.kevlar.cluster_key_file)) is not None:
         from sglang_kevlar.streams.carried.server_plugin import CarriedRecordsPlugin
-        from sglang_kevlar.weights.rank.adapter_copies import adapter_identity
 
-        found.append(CarriedRecordsPlugin(key.secret, partial(adapter_identity, paths.adapters)))
+        adapter_identity = (lambda lora_id: lora_id) if weights is None else weights.adapter_identity
+        found.append(CarriedRecordsPlugin(key.secret, adapter_identity))
     if plan.frontends > 1:
         assert weights is not None, "the frontends of a launch share the update log"
         found.append(SharedPortPlugin(plan, paths, weights))

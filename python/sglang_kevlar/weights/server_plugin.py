@@ -21,6 +21,7 @@ from sglang_kevlar.weights.admin import WeightsAdmin
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests
 from sglang_kevlar.weights.kept_changes import KeptChangesHooks
 from sglang_kevlar.weights.published import PublishedWeights
+from sglang_kevlar.weights.rank import adapter_copies
 from sglang_kevlar.weights.spanned_updates import SpannedUpdateHooks
 from sglang_kevlar.weights.update_lock import UpdateLock
 from sglang_kevlar.weights.update_log import UpdateLog
@@ -38,6 +39,9 @@ class WeightsPlugin(ServerPlugin):
         self._paths = paths
         #: None without --published-weights, and in all frontends but the first
         self._published: PublishedWeights | None = None
+
+    def adapter_identity(self, lora_id: str) -> str:
+        return adapter_copies.adapter_identity(self._paths.adapters, lora_id)
 
     def request_hooks(self) -> Sequence[MakeHooks]:
         return [lambda _: KeptChangesHooks(), lambda failover: SpannedUpdateHooks(failover.journal)]
