@@ -145,7 +145,7 @@ def run_pods(args: argparse.Namespace, logs: Path, values: list[dict[str, float]
             running_pods(SglangPod, 3, args.model, folder, *flags, env=pace) as pods,
             test_server.Server(None, folder / "router", *RELAY_MODE, behind=[pod.url for pod in pods]) as router,
         ):
-            unmodified = stall_at_pod_kill(router.url, lambda group: pods[group].stop(), args)
+            unmodified = stall_at_pod_kill(router.url, lambda group: pods[group].kill(), args)
         with running_fleet(args.model, folder, *flags, count=3, env=pace) as fleet:
             ours = stall_at_pod_kill(fleet.router.url, lambda group: fleet.signal(group, signal.SIGKILL), args)
         values.append({"context": ours["context"], "unmodified": unmodified["stall"], "ours": ours["stall"]})

@@ -94,6 +94,10 @@ class SglangPod:
     def crash_rank(self) -> None:
         self.faults.crash_next_pass(self._rank().pid)
 
+    def kill(self) -> None:
+        """SIGKILL for the whole pod. Unlike `stop`, it does not wait."""
+        self._worker.kill()
+
     def _rank(self) -> psutil.Process:
         children = self._worker.process.children(recursive=True)
         (scheduler,) = (child for child in children if "sglang::scheduler" in command_line(child.pid))
