@@ -26,7 +26,7 @@ CONTEXT_TOKENS = 4096
 MAX_RECOMPUTED = 64
 QUESTION_TOKENS = 20
 VICTIM = 0
-TIMEOUT_S = 180
+TIMEOUT_S = 90
 
 
 def take_turn(fleet: PodFleet, router: Server, history: list[int]) -> int:
@@ -65,6 +65,20 @@ def tell_others(routers: Sequence[Server], action: str) -> None:
             httpx.post(f"{router.url}/kevlar/groups/{other}/{action}", timeout=TIMEOUT_S).raise_for_status()
 
 
+def wait_until_all_run(pod: Server, requests: int, routers: int) -> None:
+    """And until the routers know that. One that has seen a queue at its last poll would move a request."""
+
+    def running() -> int:
+        return sum(load["num_running_reqs"] for load in pod.get("/v1/loads").json()["loads"])
+
+    def polls() -> int:
+        return pod.log.read_text().count("GET /v1/loads?include=core")
+
+    eventually(lambda: running() == requests and not pod.group(0)["queued"], TIMEOUT_S)
+    before = polls()
+    eventually(lambda: polls() >= before + 4 * routers, TIMEOUT_S)
+
+
 def conversation_at_home_on_the_victim(fleet: PodFleet, router: Server) -> list[int]:
     """The routers' hash chooses one pod in four for it."""
     for number in range(100, 150):
@@ -87,6 +101,7 @@ def recomputed_at_loss(fleet: PodFleet, pod: int, sig: signal.Signals, requests:
         return [count for length, count in (fleet.prefilled() - before).items() if length >= CONTEXT_TOKENS]
 
     fleet.pods[pod].server.wait(is_replicated, "replicated KV", TIMEOUT_S)
+    assert fleet.pods[pod].server.group(0)["running"] == requests
     before = fleet.prefilled()
     fleet.signal(pod, sig)
     eventually(lambda: len(since_the_loss()) >= requests, TIMEOUT_S)
@@ -112,7 +127,7 @@ def test_requests_and_next_turns_find_their_kv_through_two_losses(models: Path, 
             stack.enter_context(endless_request(router, prompt, is_streamed))
             for (router, is_streamed), prompt in zip(kinds, prompts, strict=True)
         ]
-        eventually(lambda: all(fleet.prefilled()[len(prompt)] >= len(prompt) for prompt in prompts), TIMEOUT_S)
+        wait_until_all_run(fleet.pods[VICTIM].server, len(prompts), len(routers))
         tell_others(routers, "undrain")
         turns.append((second, conversation_at_home_on_the_victim(fleet, fleet.router)))
 
