@@ -1,6 +1,7 @@
 """Adds a span to a request's trace for each migration to another group (`--enable-trace`).
 
-The span is created through SGLang's functions, so this module does not import OpenTelemetry.
+The span is created through SGLang's functions, so this module does not import OpenTelemetry. It is added at the
+request's next token, so of two failovers without a token in between only the second shows.
 """
 
 from __future__ import annotations
