@@ -13,6 +13,7 @@ from sglang_kevlar.cluster import protocol, wire
 from sglang_kevlar.config.configuration import Flags
 from sglang_kevlar.core import resume_state
 from sglang_kevlar.core.batch_sizes import BatchRecord, BatchSize
+from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.kv.replication import protocol as shadow
 from sglang_kevlar.streams.peers import protocol as peers
@@ -82,6 +83,8 @@ dropped rid principal why
 complete
 taken count
 """
+#: A frontend cannot decode a report with a symptom that it does not know.
+SYMPTOMS = "held_up exiting stalled stalled_outside_pass detokenizer_stalled"
 
 
 def listed(text: str) -> dict[str, list[str]]:
@@ -108,9 +111,10 @@ def messages_by_position() -> dict[str, list[str]]:
 
 
 def test_messages_between_frontend_and_group_are_those_of_the_cluster_version() -> None:
-    assert protocol.CLUSTER_VERSION == 2, "write the new messages down here"
+    assert protocol.CLUSTER_VERSION == 3, "write the new messages down here"
     assert messages_by_name() == listed(BY_NAME)
     assert messages_by_position() == listed(BY_POSITION)
+    assert list(Symptom) == SYMPTOMS.split()
 
 
 def test_messages_between_peers_are_those_of_the_cluster_version() -> None:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 #: Frontends, groups and nodes talk to each other only if this number is equal. It covers these messages and all that
 #: they carry, including `streams.peers.protocol` and the events that a frontend makes of a peer's records. Raise it
 #: with the first change to any of them after a release (`test/unit/test_versions.py`).
-CLUSTER_VERSION = 2
+CLUSTER_VERSION = 3
 
 #: ZMQ closes a connection on which a larger frame arrives. So the sender checks each payload first (`payload_problem`).
 MAX_FRAME_BYTES = 64 << 20

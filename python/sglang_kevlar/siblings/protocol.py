@@ -16,7 +16,7 @@ from sglang_kevlar.core.sibling_report import ServerId
 from sglang_kevlar.siblings.locations import Location
 
 #: Raise it with the first change to a message, or to what it carries, after a release.
-SIBLING_VERSION = 2
+SIBLING_VERSION = 3
 #: on the clients' port
 PATH = "/sibling"
 NONCE_BYTES = 16
