@@ -262,7 +262,7 @@ class Judge:
             return Standing.FREE
         last = streak[-1]
         takes_too_long = last.stage is Stage.UNSEEN and last.run_s > MAX_UNSEEN_RUN_S and not is_last_try
-        is_singled_out = last.is_singled_out and request.delivered_tokens - last.tokens <= CLEAN_TOKENS
+        is_singled_out = last.is_singled_out and last.tokens_until(request.delivered_tokens) <= CLEAN_TOKENS
         if is_singled_out and not takes_too_long:
             return Standing.NEEDS_ISOLATION
         needs_trial = len(streak) >= self._trial_streak and not last.incident.has_prime_suspect
@@ -445,6 +445,8 @@ class Judge:
         if has_reached_group:
             incident.sources.update(strike.incident.id for strike in entry.strikes)
         strike = Strike(incident, stage, request.delivered_tokens, run_s, is_counted)
+        if stage is Stage.DECODE:
+            strike.max_unreported_tokens = request.max_unreported_tokens
         strike.follows_canary = self._has_canary(request, incident.id)
         wire_rid, charge = incident.identified or (None, None)
         if wire_rid == request.attempt.wire_rid:
@@ -465,10 +467,10 @@ class Judge:
         A retry begins its output anew, so a strike may be at more tokens than a later one, or than the request has.
         """
         strikes = _evidence_against(request)
-        if not strikes or request.delivered_tokens - strikes[-1].tokens > max_gap:
+        if not strikes or strikes[-1].tokens_until(request.delivered_tokens) > max_gap:
             return []
         streak = [strikes.pop()]
-        while strikes and abs(streak[-1].tokens - strikes[-1].tokens) <= max_gap:
+        while strikes and abs(strikes[-1].tokens_until(streak[-1].tokens)) <= max_gap:
             streak.append(strikes.pop())
         return streak[::-1]
 

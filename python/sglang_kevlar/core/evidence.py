@@ -187,6 +187,13 @@ class Strike:
     follows_canary: bool = False
     #: If this server holds the incident against this request alone: what its client is told once that is proven.
     charge: Failure | None = None
+    #: how many tokens beyond ``tokens`` its group may have generated
+    max_unreported_tokens: int = 0
+
+    def tokens_until(self, tokens: int) -> int:
+        """How far a request with ``tokens`` has certainly come beyond the incident; negative if it is before it."""
+        ahead = tokens - self.tokens
+        return ahead if ahead <= 0 else max(0, ahead - self.max_unreported_tokens)
 
     @property
     def is_open(self) -> bool:

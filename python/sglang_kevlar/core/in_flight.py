@@ -133,6 +133,8 @@ class InFlight(ABC):
         self.waits_since = clock.monotonic()
         #: whether tokens may come late and together, because their text could begin a stop string
         self.has_stop_strings = False
+        #: how many tokens the current attempt may be ahead of the journal, if it reports rarely; otherwise 0
+        self.max_unreported_tokens = 0
         #: set when a group has failed this request with an internal error
         self.retry: PendingRetry | None = None
         #: None until an external worker has failed or refused this request

@@ -68,6 +68,7 @@ class SglangRequest(InFlight):
         self.worker_meta: MetaInfoSource | None = None
         #: what `for_attempt` copies
         self.message = _journalled(message, journal_interval, entry.non_resumable_reason is None)
+        self._journal_interval = journal_interval
         self._blocks: array[int] | None = None
         #: The text that the new group has sent again so far. None when that group has come to new text.
         self._replayed: str | None = None
@@ -131,12 +132,15 @@ class SglangRequest(InFlight):
             message.mm_inputs = media.for_attempt(message.mm_inputs, by_value=other_host)
         if isinstance(self.outcome, RequestOutcome) and self.outcome.on_dispatch is not None:
             self.outcome.on_dispatch()
-        if resume is None:
-            return message
-        if not self.is_streamed and (message.sampling_params.stream_interval or 0) > RESUMED_JOURNAL_INTERVAL:
+        interval = message.sampling_params.stream_interval or 0
+        if resume is not None and not self.is_streamed and interval > RESUMED_JOURNAL_INTERVAL:
+            interval = RESUMED_JOURNAL_INTERVAL
             message.sampling_params = copy.copy(message.sampling_params)
-            message.sampling_params.stream_interval = RESUMED_JOURNAL_INTERVAL
-        return as_resumed(message, resume)
+            message.sampling_params.stream_interval = interval
+        reports_rarely = interval > RESUMED_JOURNAL_INTERVAL
+        # A client may name any interval, and must not prolong its trials by that.
+        self.max_unreported_tokens = min(interval, self._journal_interval) - 1 if reports_rarely else 0
+        return message if resume is None else as_resumed(message, resume)
 
     def digest(self) -> bytes:
         return digest_of(self.message)

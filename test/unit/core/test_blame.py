@@ -122,6 +122,20 @@ def test_suspicion_ends_after_32_clean_tokens(tokens: int, refusal: str, crashes
     play(script)
 
 
+@pytest.mark.parametrize(("tokens", "is_tried"), [(48, True), (49 + CLEAN_TOKENS + 1, False)])
+def test_tokens_that_a_crash_kept_from_the_journal_do_not_clear_a_suspect(tokens: int, is_tried: bool) -> None:
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit(stream=False, max_new_tokens=1000)
+        for reported in (1, tokens):
+            await advance(w, reported, "a")
+            await crash(w)
+        dispatcher = w.actor.dispatcher
+        assert dispatcher.judge.standing(dispatcher.in_flight["a"]).is_tried == is_tried
+
+    play(script)
+
+
 def test_bystander_without_a_failover_left_waits_for_the_verdict_and_gets_its_failovers_back() -> None:
     async def script(w: World) -> None:
         await w.ready(0)
