@@ -133,8 +133,8 @@ class AdminMixin(frontend_api.TokenizerManager):
         await super().pause_generation(obj)
 
     async def probe_groups(self, timeout: float) -> dict[int, bool]:
-        """Whether each serving group generates. An idle group gets a one-token request; a busy group's output is
-        watched.
+        """Whether each serving group generates. An idle group gets a one-token request; a busy group's output and steps
+        are watched.
 
         Returns as soon as one group has produced a token (see `first_success`), or after ``timeout`` seconds.
         """
@@ -144,6 +144,7 @@ class AdminMixin(frontend_api.TokenizerManager):
     async def _probe(self, group: int) -> bool:
         channel = self.failover.groups.channels[group]
         before = channel.received
+        steps_before = channel.step_counters()
         while channel.received == before:
             load = self.failover.groups.router.groups.get(group)
             if load is None:
@@ -152,6 +153,8 @@ class AdminMixin(frontend_api.TokenizerManager):
                 return True  # a probe would yield to the requests of other frontends; heartbeats show a hang
             if load.requests == 0 or not channel.reports_progress:
                 await self._generate_one(group)
+            elif channel.step_counters() != steps_before and not channel.lifecycle.suspicions:
+                return True  # a response that is not streamed reports rarely, or only at its end
             else:
                 await asyncio.sleep(0.01)
         return True

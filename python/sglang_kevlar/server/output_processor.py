@@ -125,7 +125,7 @@ class OutputProcessor:
             request = in_flight[entry.rid]
             try:
                 since, reason, writer = request.waits_since, batch.finished_reasons[i], request.writer
-                if now - since > STALL_MIN_S and entry.had_token and not request.is_probe:
+                if now - since > STALL_MIN_S and _shows_stalls(request):
                     new, retracted = len(outputs_api.tokens(batch, i)), outputs_api.was_retracted(batch, i)
                     self.stalls.detector.on_output(channel.lifecycle, entry.rid, since, now, new, retracted)
                 if (
@@ -297,3 +297,8 @@ class OutputProcessor:
         self._dispatcher.abort_attempt(request)
         why = "the group that resumed it decodes its earlier tokens to another text"
         self._dispatcher.refuse(request, Failure(500, f"request {request.entry.rid}: {why}", "not_continuable"))
+
+
+def _shows_stalls(request: SglangRequest) -> bool:
+    """Between two rare reports, many short waits would add up to a stall."""
+    return request.entry.had_token and not request.is_probe and not request.max_unreported_tokens

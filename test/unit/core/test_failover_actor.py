@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import gc
+import math
 import weakref
 from array import array
 from typing import Any
@@ -25,7 +26,9 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.core.step_times import StepCounters
 from sglang_kevlar.server import in_flight as in_flight_module
+from sglang_kevlar.server.admin_mixin import AdminMixin
 from sglang_kevlar.server.in_flight import SglangRequest, TextMismatchError
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.server.output_processor import SKIPPED_RID
@@ -464,6 +467,41 @@ def test_a_response_that_is_not_streamed_reports_rarely_until_it_fails_over(is_s
         journal.fence(group, 1)
     assert [each.sampling_params.stream_interval for each in sent] == intervals
     assert request.digest() == digest
+
+
+@pytest.mark.parametrize(("is_streamed", "stalls"), [(True, 1), (False, 0)])
+def test_a_long_time_between_two_rare_reports_is_no_stall(is_streamed, stalls):
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit("fast", max_new_tokens=1000)
+        w.submit("a", stream=is_streamed, max_new_tokens=1000)
+        await w.output(0, (w.wire("a"), [7], "x", None))
+        for _ in range(300):
+            await w.output(0, (w.wire("fast"), [7], "x", None))
+        await w.output(0, (w.wire("a"), [7] * 50, "x" * 50, None))
+        assert len(w.actor.outputs.stalls.detector.over(math.inf)) == stalls
+
+    play(script)
+
+
+@pytest.mark.parametrize(("steps", "is_suspect"), [(15, False), (0, False), (15, True)])
+def test_a_group_that_decodes_passes_the_health_check_between_two_rare_reports(steps, is_suspect):
+    async def script(w: World) -> None:
+        await w.ready(0)
+        w.submit(stream=False, max_new_tokens=1000)
+        await w.output(0, (w.wire(), [7], "x", None))
+        channel = w.actor.groups.channels[0]
+        channel.step_counters = lambda: StepCounters(1, 1, 0.1, 0.1, 4)
+        if is_suspect:
+            w.suspect(0)
+        admin = AdminMixin.__new__(AdminMixin)
+        admin.failover = w.actor
+        check = asyncio.create_task(admin.probe_groups(timeout=20))
+        await asyncio.sleep(1)
+        channel.step_counters = lambda: StepCounters(1 + steps, 1, 0.1, 0.1, 4)
+        assert any((await check).values()) == (steps > 0 and not is_suspect)
+
+    play(script)
 
 
 # ---- text
