@@ -125,8 +125,8 @@ def test_forged_cut_and_foreign_records_are_refused_and_crash_nothing(pods: list
     assert "another request" in cut.refusal(url, body={**cut.body, "priority": 9})
     assert "another request" in replace(cut, path="/v1/messages").refusal(url)
     assert cut.continued(url).said() == whole.said()
-    status = pods[1].server.status()
-    assert status["failovers"] == [] and status["held"] == status["groups"][0]["running"] == 0
+    idle = pods[1].server.wait(lambda status: status["held"] == status["groups"][0]["running"] == 0, "idle replica", 60)
+    assert idle["failovers"] == []
 
 
 def test_resumed_response_is_stored_and_a_later_turn_resumes_only_where_it_is(pods: list[KevlarPod]) -> None:
