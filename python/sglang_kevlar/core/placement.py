@@ -182,7 +182,7 @@ class Comparison:
         has_short_limit = 0 < demand.output_tokens < min(usual_steps, RESERVE_NEW_TOKENS)
         steps = demand.output_tokens if has_short_limit else usual_steps
         new_work = tail_cost(demand.context_tokens - self.cached_tokens, demand.context_tokens)
-        home, own_work = self._home(groups)
+        homes, own_work = self._homes(groups)
         split_work = ttft_weight * SPLIT_PREFILLS * traffic.foreign_share * own_work
 
         for load, work in self._prefill_work().items():
@@ -206,7 +206,7 @@ class Comparison:
                 weight = ttft_weight + others + eviction_weight * (load.turnover + mean_turnover)
                 # It delays later arrivals too, of which about as many queue behind it as are ahead of it.
                 miss_s = (work - new_work) * (weight * speed.prefill_token_s + ttft_weight * ahead_s / work)
-            split_s = 0.0 if load is home else split_work * speed.prefill_token_s
+            split_s = 0.0 if load in homes else split_work * speed.prefill_token_s
 
             unpaid_s = miss_s + split_s - self.credit_s
             total_s = wait_s + prefill_s + eviction_s + batch_s + (unpaid_s if unpaid_s > 0 else 0.0)
@@ -229,23 +229,30 @@ class Comparison:
             work[load] = by_blocks[blocks]
         return work
 
-    def _home(self, groups: Sequence[GroupLoad]) -> tuple[GroupLoad | None, float]:
-        """The group that all routers prefer for this conversation, by a rendezvous hash, and the `tail_cost` of the
-        conversation's own tokens. None if there is nothing to agree on."""
+    def _homes(self, groups: Sequence[GroupLoad]) -> tuple[Sequence[GroupLoad], float]:
+        """The groups that all routers prefer for this conversation, and the `tail_cost` of the conversation's own
+        tokens. No group if there is nothing to agree on.
+
+        A rendezvous hash names the home. A lost worker's holder takes its place for the conversation's next turn.
+        Later turns may go to either, or the holder would keep the load of two workers.
+        """
         demand = self._demand
         needs_no_cache = demand.brings_kv or groups[0].lifecycle.known.worker_type == "decode"
         if needs_no_cache or not self._traffic.foreign_share:
-            return None, 0.0
+            return (), 0.0
         position = self._traffic.first_own_block(demand.blocks, self._longest)
         if position >= len(demand.blocks):
-            return None, 0.0
+            return (), 0.0
         key = demand.blocks[position]
         scores = [key * load.hash_seed % HASH_MODULUS for load in groups]
         home = groups[scores.index(max(scores))]
-        own_tokens = demand.context_tokens - demand.tokens_in(position)
-        return self._holder_instead_of(home, position) or home, tail_cost(own_tokens, demand.context_tokens)
+        own_work = tail_cost(demand.context_tokens - demand.tokens_in(position), demand.context_tokens)
+        if (holder := self._holder_beside(home, position)) is None:
+            return [home], own_work
+        has_arrived = self._cached_blocks[holder] > position
+        return [holder, home] if has_arrived else [holder], own_work
 
-    def _holder_instead_of(self, home: GroupLoad, position: int) -> GroupLoad | None:
+    def _holder_beside(self, home: GroupLoad, position: int) -> GroupLoad | None:
         """The holder of the lost worker on which the conversation ran, if it has room.
 
         If this router has not seen the conversation there, another one may have. So a holder also takes that worker's

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import pytest
 
@@ -134,6 +135,25 @@ def test_one_of_two_routers_fills_half_of_the_holder(places, half):
         assert fleet.choose(stream) != HOLDER
 
     in_fleet(script, places=places)
+
+
+def test_a_busy_holder_gives_a_shared_conversation_to_its_home_as_soon_as_with_one_router():
+    turns_on_holder = []
+
+    async def script(fleet: Fleet, routers: int) -> None:
+        next_turn = await fleet.lose_a_shared_conversation()
+        if routers == 1:
+            fleet.router.traffic.foreign_requests.value = 0
+        fleet.occupy(HOLDER, 6)
+        turns = 0
+        while turns < 200 and fleet.serve(next_turn) == HOLDER:
+            turns += 1
+            await asyncio.sleep(1)
+        turns_on_holder.append(turns)
+
+    for routers in (1, 2):
+        in_fleet(partial(script, routers=routers))
+    assert 0 < turns_on_holder[1] <= turns_on_holder[0] < 200
 
 
 def test_an_idle_holder_has_room_for_a_context_of_most_of_its_pool():
