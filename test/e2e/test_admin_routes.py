@@ -16,6 +16,7 @@ import pytest
 from kevlar_testing.e2e import route_lists
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.fakes import relay_world
+from kevlar_testing.ports import free_port
 from kevlar_testing.release_lines import only_on
 from sglang_kevlar.ctl.__main__ import main as ctl
 from sglang_kevlar.observability.metrics import PrometheusMetrics
@@ -38,6 +39,7 @@ OURS = {
     ("GET", "/kevlar/history"): "normal",
     ("GET", "/kevlar/requests/{rid}"): "normal",
     ("GET", "/kevlar/requests/{rid}/stream"): "normal",
+    ("GET", "/kevlar/handover"): "normal",
     ("GET", "/workers"): "admin_optional",
     ("GET", "/workers/{worker_id}"): "admin_optional",
     ("POST", "/workers"): "admin_force",
@@ -82,7 +84,10 @@ def walk(url: str, routes: set[tuple[str, str]], has_admin_key: bool, relays: bo
 
         def call(method: str, path: str, caller: str, **headers: str) -> httpx.Response:
             headers |= {"Authorization": f"Bearer {keys[caller]}"} if keys[caller] else {}
-            return client.request(method, re.sub("{.*?}", "999", path), content=b"{", headers=headers)
+            with client.stream(method, re.sub("{.*?}", "999", path), content=b"{", headers=headers) as response:
+                if path != "/kevlar/handover" or response.is_error:  # that body stays open
+                    response.read()
+                return response
 
         for method, path in sorted(routes):
             level = level_of(method, path)
@@ -93,7 +98,7 @@ def walk(url: str, routes: set[tuple[str, str]], has_admin_key: bool, relays: bo
                 sent = "PATCH" if is_let_in and is_admin_route and not is_ours else method
                 response = call(sent, path, caller)
                 is_refused = response.status_code in (401, 403)
-                if relays and "applies to a single worker" in response.text:
+                if relays and response.is_error and "applies to a single worker" in response.text:
                     continue
                 has_remedy = response.status_code != 403 or "--admin-key-optional" in response.text
                 is_session = relays and path.endswith("_session")  # which one worker would hold
@@ -131,7 +136,9 @@ def test_each_route_lets_in_only_those_whom_it_is_meant_for(models: Path, tmp_pa
             server.wait_ready()
             return server
 
-        server = start("server", models / "llama-f32", "--next-epoch", "off")
+        port = free_port()
+        as_sibling = ("--siblings", f"127.0.0.1:{port}")  # for their routes
+        server = start("server", models / "llama-f32", "--next-epoch", "off", *as_sibling, port=port)
         token = start("token", None, "--router-mode", "token", behind=[server.url])
         relay = start("relay", None, "--router-mode", "relay", behind=[server.url], cold=True)
         of_server, of_router = route_lists.read(tmp_path / "server.json"), route_lists.read(tmp_path / "token.json")

@@ -26,6 +26,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.config.api_keys import KEY_ENVIRONMENTS
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core import handover
 from sglang_kevlar.runtime import launch_secret
 
 logger = logging.getLogger(__name__)
@@ -59,8 +60,12 @@ WEB_PAGE = Refusal(
 
 #: Below these paths, every method that may change state is an admin's. So a new route is closed from the start.
 _OWN_PREFIXES = ("/kevlar/", "/workers")
-#: What it takes to read our routes, where that is more than a client has. An audit's findings name others' requests.
-_TO_READ = {"/kevlar/audit": Need.ADMIN, "/workers": Need.ADMIN_KEY_IF_SET}
+#: What it takes to read our routes; by default, what a client has.
+_TO_READ = {
+    "/kevlar/audit": Need.ADMIN,  # its findings name others' requests
+    "/workers": Need.ADMIN_KEY_IF_SET,
+    handover.PATH: Need.CLIENT,  # a router may have no other key, and the call delays an exit as any request does
+}
 #: SGLang leaves these to clients unless it has an admin key. A router passes them on to all its workers.
 _BROADCAST_PATHS = ("/flush_cache", "/abort_request")
 
