@@ -97,6 +97,18 @@ def test_resumed_stream_resumes_again_from_a_record_that_is_ahead(pod: ScriptedP
     assert cut.continued(pod.url, record=KEEP_ALIVE_LINE + later.record + KEEP_ALIVE_LINE).said() == whole.said()
 
 
+def test_stream_returns_to_a_server_that_still_has_its_first_attempt(pod: ScriptedPod) -> None:
+    """An abort waits for the running prefill. The Responses API draws its ``rid``, so a replay draws the same."""
+    path, body = REQUESTS["responses"]
+    cut = CarriedStream(path, {**body, "max_output_tokens": 200})
+    with httpx.stream("POST", pod.url + path, **cut.request()) as first:
+        chunks = first.iter_raw()
+        eventually(lambda: pod.requests)
+        cut.data = next(chunks)
+        whole = cut.cuts()[0].continued(pod.url)
+    assert whole.said()[0].endswith(" w199") and len({*re.findall(rb'"resp_\w+', whole.events)}) == 1
+
+
 def test_recorded_stream_takes_the_fast_path(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
     written, write = [], FastPathWriter.write
     monkeypatch.setattr(FastPathWriter, "write", lambda *args: written.append(write(*args)) or written[-1])

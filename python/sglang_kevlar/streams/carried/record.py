@@ -128,8 +128,11 @@ class CarriedProgress(Progress):
         self._has_begun = True
         origins = self._history.origins
         origin = origins.get(0) if len(origins) == 1 else None
-        if obj.rid is None and origin is not None and self._failover.journal.get(origin.rid) is None:
+        if obj.rid is None and origin is not None:
             obj.rid = origin.rid
+        # The stream may return before its last attempt here is aborted. A replay draws the same id for a response.
+        if self.recorded is not None and isinstance(obj.rid, str) and self._failover.journal.get(obj.rid) is not None:
+            obj.rid = None
 
     def add_request(self, request: SglangRequest) -> bool:
         if not request.is_streamed:
