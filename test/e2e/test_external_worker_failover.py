@@ -69,6 +69,7 @@ def test_every_feature_survives_the_crash_of_its_worker(servers: list[SglangWork
     assert router.migrated_since(0)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_an_unseeded_request_with_a_penalty_resumes_and_is_marked_approximate(
     servers: list[SglangWorker], router: Server
@@ -89,6 +90,7 @@ def test_an_unseeded_request_with_a_penalty_resumes_and_is_marked_approximate(
     assert not any(answer.approximate for answer in answers if not answer.redirects)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_worker_shuts_down_gracefully_under_load(servers: list[SglangWorker], router: Server) -> None:
     """SGLang exits once it has no requests. Until then, responses report the workers' current weight version."""
