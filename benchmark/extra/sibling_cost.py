@@ -37,6 +37,7 @@ from sglang_cpu import pacing
 from sglang_kevlar.config import keys
 from sglang_kevlar.kv.replication.protocol import PUBLISH_INTERVAL_S
 
+CHECKOUT = Path(__file__).resolve().parents[2]
 PACE = {pacing.VARIABLE: "slowdown=2,load_s=0.1"}
 WITH_KV = "siblings, KV to a sibling"
 SETUPS = {"siblings": {}, WITH_KV: {keys.ENVIRONMENT: keys.generate()}}
@@ -104,6 +105,7 @@ def start_and_measure(setup: str, args: argparse.Namespace, folder: Path) -> dic
         else:
             env[warm.BROKEN] = ""  # the planted faults import this checkout's modules
             older = env | {"PYTHONPATH": str(args.before / "python")}
+            env["PYTHONPATH"] = str(CHECKOUT / "python")  # so that both kinds of pod are forked alike
             others = stack.enter_context(running_siblings(args.pods, args.model, folder / "before", env=older))
         siblings = stack.enter_context(running_siblings(args.pods, args.model, folder, env=env))
         if setup == WITH_KV:
