@@ -100,8 +100,8 @@ def recomputed_at_loss(fleet: PodFleet, pod: int, sig: signal.Signals, requests:
     def since_the_loss() -> list[int]:
         return [count for length, count in (fleet.prefilled() - before).items() if length >= CONTEXT_TOKENS]
 
+    eventually(lambda: fleet.pods[pod].server.group(0)["running"] == requests, TIMEOUT_S)
     fleet.pods[pod].server.wait(is_replicated, "replicated KV", TIMEOUT_S)
-    assert fleet.pods[pod].server.group(0)["running"] == requests
     before = fleet.prefilled()
     fleet.signal(pod, sig)
     eventually(lambda: len(since_the_loss()) >= requests, TIMEOUT_S)
@@ -123,8 +123,10 @@ def test_requests_and_next_turns_find_their_kv_through_two_losses(models: Path, 
         turns = [(router, tokens(CONTEXT_TOKENS - 50 * at, 10 + at)) for at, router in enumerate(routers, 4)]
         for router, history in turns:
             take_turn(fleet, router, history)
+        # Only streams go on. A request without output between two losses is a suspect, and is tried on an idle pod.
+        until_first_loss = stack.enter_context(contextlib.ExitStack())
         ends = [
-            stack.enter_context(endless_request(router, prompt, is_streamed))
+            (stack if is_streamed else until_first_loss).enter_context(endless_request(router, prompt, is_streamed))
             for (router, is_streamed), prompt in zip(kinds, prompts, strict=True)
         ]
         wait_until_all_run(fleet.pods[VICTIM].server, len(prompts), len(routers))
@@ -133,12 +135,14 @@ def test_requests_and_next_turns_find_their_kv_through_two_losses(models: Path, 
 
         lost, holder = VICTIM, fleet.holder_of(VICTIM)
         for sig in (signal.SIGKILL, signal.SIGSTOP):
-            of_requests = recomputed_at_loss(fleet, lost, sig, len(prompts))
+            of_requests = recomputed_at_loss(fleet, lost, sig, len(ends))
             for router in routers:
                 router.wait(lambda status, pod=lost: status["groups"][pod]["state"] != "ready", "the loss", TIMEOUT_S)
             of_turns = [take_turn(fleet, router, history) for router, history in turns]
             print(f"{sig.name}: requests have recomputed {of_requests} tokens, and next turns {of_turns}")
             assert max(of_requests + of_turns) <= MAX_RECOMPUTED
             assert not any(end.done() for end in ends)
+            until_first_loss.close()
+            ends = [end for end in ends if not end.done()]
             fleet.wait_for_kv_holders()
             lost = holder
