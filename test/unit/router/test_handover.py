@@ -16,7 +16,7 @@ from kevlar_testing.fakes.relay_world import eventually
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 from sglang_kevlar.core import clock, drain
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.router.workers import handover
+from sglang_kevlar.router.workers import handover, monitor
 from sglang_kevlar.router.workers.discovery import failover_registry
 
 pytestmark = [pytest.mark.io, pytest.mark.gate]
@@ -144,6 +144,22 @@ async def test_streams_wait_for_the_next_holder_if_the_holder_ends_too(siblings:
         assert fleet.tries[(group + 2) % 3] == 1
 
 
+async def test_streams_avoid_a_holder_that_has_got_sigterm_since_its_last_poll(
+    siblings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with siblings() as fleet:
+        stream, group, worker = await begin_stream(fleet)
+        interval_s = monitor.POLL_INTERVAL_S
+        monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 60.0)
+        await asyncio.sleep(3 * interval_s)
+        terminate(fleet, (group + 1) % 3)
+        remove(fleet, group)
+        await eventually(lambda: worker.handovers > 2 or sum(fleet.tries) > 1)
+        assert sum(fleet.tries) == 1
+        worker.become_sibling(holder=fleet.workers[(group + 2) % 3])
+        assert await stream == RIGHT
+
+
 @pytest.mark.parametrize("refusal", ["full queue", "internal error"])
 @pytest.mark.parametrize("end", [terminate, remove])
 async def test_a_stream_that_the_others_refuse_returns(
@@ -165,9 +181,9 @@ async def test_a_worker_that_shuts_down_is_not_taken_for_a_paused_one(siblings: 
     """Or a stream that has just moved to it would get a pause's abort or mark."""
     async with siblings() as fleet:
         terminate(fleet, 0)
-        monitor = fleet.registry.source._monitors[0]
-        await eventually(lambda: monitor._says_unready and lifecycle(fleet, 0).ending)
-        await eventually(lambda: not monitor.channel.may_be_paused)
+        watching = fleet.registry.source._monitors[0]
+        await eventually(lambda: watching._says_unready and lifecycle(fleet, 0).ending)
+        await eventually(lambda: not watching.channel.may_be_paused)
 
 
 async def test_without_a_holder_streams_stay_on_a_worker_that_shuts_down(siblings: Any) -> None:

@@ -85,7 +85,7 @@ class WorkerHandover:
                 status, connection = await calls.enter_async_context(call)
             calls.callback(connection.close)
             await self._poll_report()
-            is_with_holder = holder == self._holder() and (not holder or self._serves(holder))
+            is_with_holder = holder == self._holder() and (not holder or await self._stays(holder))
             if is_with_holder or status != HTTPStatus.OK or clock.monotonic() >= deadline:
                 return status, connection
             await calls.aclose()
@@ -94,9 +94,14 @@ class WorkerHandover:
     def _holder(self) -> str:
         return "" if self._lifecycle.sibling is None else self._lifecycle.sibling.holder
 
-    def _serves(self, server: str) -> bool:
-        reports = (load.lifecycle.sibling for load in self._drainer.groups.router.groups.values())
-        return any(report is not None and report.server == server for report in reports)
+    async def _stays(self, server: str) -> bool:
+        """Whether that server takes requests. It is asked, because it may have got SIGTERM together with this one."""
+        for channel in self._drainer.groups.channels.values():
+            lifecycle, theirs = channel.lifecycle, channel.handover
+            if isinstance(theirs, WorkerHandover) and lifecycle.sibling and lifecycle.sibling.server == server:
+                await theirs._poll_report()
+                return lifecycle.serves and not lifecycle.ending
+        return False
 
     def _is_needed(self) -> bool:
         """Whether the worker has requests that should leave, or may get a stream back."""
