@@ -46,7 +46,7 @@ def generate(new_tokens: int, sampling: dict[str, Any] | None = None, **fields: 
 
 def chat(contents: list[str], new_tokens: int, **fields: Any) -> Call:
     messages = [{"role": ("user", "assistant")[turn % 2], "content": each} for turn, each in enumerate(contents)]
-    return "/v1/chat/completions", {"model": "m", "messages": messages, "max_tokens": new_tokens, **fields}
+    return "/v1/chat/completions", {"model": "model", "messages": messages, "max_tokens": new_tokens, **fields}
 
 
 def batch_of_texts(prompts: int) -> Callable[[random.Random], list[Call]]:
