@@ -42,7 +42,7 @@ class PacedConnection(LimitedConnection):
         if _shutting_down:
             self.app = _late(self.app)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # type: ignore[override]  # transports pass bytes
         if self._unread:
             self._unread += data
         elif data.startswith(b"POST "):

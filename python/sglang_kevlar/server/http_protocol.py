@@ -110,7 +110,7 @@ class HttpProtocol(HttpToolsProtocol):  # type: ignore[misc]
             cycle.message_event.set()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # type: ignore[override]  # transports pass bytes
         self._unset_keepalive_if_required()
         while data and not self._is_refused:
             data = self._parse(data)

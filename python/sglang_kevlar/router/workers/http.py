@@ -337,7 +337,7 @@ class WorkerHttp:
         """
         own_headers = self._admin_head if target.partition(b"?")[0] in _ADMIN_PATHS else self._head
         head = b"%b %b%b HTTP/1.1\r\n%b%b" % (method, self._path, target, own_headers, headers)
-        request = b"%bContent-Length: %d\r\n\r\n%b%b" % (head, len(before_body) + len(body), before_body, body)
+        request = b"".join((head, b"Content-Length: %d\r\n\r\n" % (len(before_body) + len(body)), before_body, body))
         connection, status = await self._send(request, on_sending, is_idempotent, may_use_reserve)
         del request  # a copy of the body, which would otherwise last as long as the response
         try:
