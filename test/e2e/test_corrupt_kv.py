@@ -107,6 +107,7 @@ def test_a_stream_survives_nan_in_a_lone_group_and_a_restarted_rank_gets_no_nan(
         assert not again.redirects
 
 
+@pytest.mark.slow
 def test_sixteen_streams_survive_nan_in_one_of_two_groups(models: Path, tmp_path: Path) -> None:
     with serving(models, tmp_path) as server:
         wait_linked(server)

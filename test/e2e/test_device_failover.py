@@ -97,6 +97,7 @@ def test_streams_of_a_lone_tp2_replica_finish_on_its_surviving_gpu(models: Path,
         assert server.users() == ["0", None]
 
 
+@pytest.mark.slow
 def test_streams_of_a_lone_tp4_replica_finish_on_tp2_and_it_grows_back_on_an_order(models: Path, tmp_path: Path):
     with Host(models / "mla-f32", tmp_path, "--tp-size", "4", "--enable-metrics", groups=1) as server:
         baseline = run_all(server, CASES)

@@ -209,6 +209,7 @@ def test_errors_of_the_gpu_that_surface_in_a_feature_switch_nothing_off(serve, t
         assert sorted(blames_gpu) == [False, *[True] * SAFE_MODE_CRASHES]
 
 
+@pytest.mark.slow
 def test_an_operator_disables_all_features_of_a_pipeline_under_load(serve):
     with serve("cpu", "--dtype", "float32", "--pp-size", "2", *ALL_FEATURES) as server:
         checked = {(row["feature"], row["state"], row["reason"]) for row in server.status()["features"]}

@@ -59,7 +59,7 @@ def test_the_default_tier_imports_each_file_that_has_one_of_its_tests(tests):
         ("gate", 1950, []),
         ("gate", 2050, ["default and gate tiers"]),
         ("slow", 1600, []),
-        ("slow", 1700, ["longest of 12 slow shards"]),  # one file runs on one worker, however many shards there are
+        ("slow", 1700, ["longest of 14 slow shards"]),  # one file runs on one worker, however many shards there are
     ],
 )
 def test_a_new_variant_counts_like_its_recorded_sibling_and_can_exceed_a_budget(tier, seconds, budgets):

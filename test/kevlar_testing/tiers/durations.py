@@ -18,7 +18,7 @@ MEASURED = "build/test-durations.json"
 DEFAULT_BUDGET_S = 420
 #: For the default tier and the gate tier together.
 CI_BUDGET_S = 4000
-SLOW_SHARDS = 12
+SLOW_SHARDS = 14
 #: Wall time, which leaves five minutes of an hour for lint, types and collection.
 SLOW_SHARD_BUDGET_S = 3300
 #: Assumed for a test when no test of its tier and folder has a record.
