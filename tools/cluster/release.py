@@ -13,7 +13,7 @@ from pathlib import Path
 import handover
 import images
 import yaml
-from deployed import CHART, RELEASES, VALUES, Deployed, Streams
+from deployed import CHART, RELEASES, ROLLOUT_TIMEOUT_S, VALUES, Deployed, Streams
 from images import DROP_IN, EARLIER, EARLIER_DROP_IN, ROOT, manifest_tag
 from siblings import MANIFEST, NAME, pace, wait_for
 from whole_cluster import FOLDER, Cluster
@@ -30,8 +30,9 @@ def _upgrade(deployed: Deployed, what: str, clients: Streams, labels: str, apply
 
     old = pod_ids()
     apply()
+    # Until then a new replica may crash again and again, because only old frontends run.
+    wait_for("the old pods to exit", lambda: old and old.isdisjoint(pod_ids()), ROLLOUT_TIMEOUT_S)
     deployed.wait()
-    wait_for("the old pods to exit", lambda: old and old.isdisjoint(pod_ids()))
     is_right, output = clients.end()
     print(f"release: {what}: {output}", flush=True)
     return is_right

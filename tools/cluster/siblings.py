@@ -136,12 +136,12 @@ class _Fleet:
         return self._kubectl("exec", pod, "--", "/busybox", *command)
 
 
-def wait_for(what: str, condition: Callable[[], object]) -> None:
+def wait_for(what: str, condition: Callable[[], object], timeout_s: float = TIMEOUT_S) -> None:
     def holds() -> object:
         time.sleep(POLL_INTERVAL_S)
         return condition()
 
-    until(what, holds, TIMEOUT_S)
+    until(what, holds, timeout_s)
 
 
 STEPS: dict[str, Callable[[_Fleet], None]] = {
