@@ -23,10 +23,11 @@ from sglang.srt.arg_groups.overrides import resolving_view
 from sglang.srt.server_args import ServerArgs
 
 from sglang_kevlar.cluster.protocol import clip
-from sglang_kevlar.config.configuration import SECRETS, Configuration, Flags
+from sglang_kevlar.config.configuration import ADAPTER_FILES, SECRETS, Configuration, Flags
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.upstream import hub
 from sglang_kevlar.version import __version__
+from sglang_kevlar.weights.rank.adapter_copies import AdapterCopies, AdapterUnavailableError
 
 #: Flags in which the nodes of one group may differ: host-local paths, devices, ports and logging. All others must be
 #: equal, because the ranks of a group make their decisions in lockstep.
@@ -111,10 +112,11 @@ def of_node(server_args: ServerArgs, common: Configuration, kevlar: KevlarArgs) 
     return msgspec.structs.replace(common, other={**common.other, **flags, **shown}, flags=None)
 
 
-def of(server_args: ServerArgs, transfers_kv: bool = False) -> Configuration:
+def of(server_args: ServerArgs, transfers_kv: bool = False, adapters_folder: str | None = None) -> Configuration:
     """The configuration of a launch with resolved arguments. Raises OSError if the model's files cannot be read.
 
     ``transfers_kv``: whether the groups use SGLang's KV transfer, which needs the same page size on both sides.
+    ``adapters_folder``: that of the ranks' `AdapterCopies`. None for a launch without ranks, which needs no adapter.
     """
     view = resolving_view(server_args)
     model = model_config_of(server_args)
@@ -126,6 +128,8 @@ def of(server_args: ServerArgs, transfers_kv: bool = False) -> Configuration:
     other |= {name: as_loaded for name, (as_loaded, _) in digests.items()}
     if view.lora_paths:
         other["lora_paths"] = clip(repr(_adapters(view.lora_paths)))
+        if view.enable_lora and adapters_folder is not None:
+            other[ADAPTER_FILES] = _digest_of_adapters(view.lora_paths, adapters_folder)
     dtype = str(model.dtype).removeprefix("torch.")
     # The resolved quantization is left out: it names the kernels for a checkpoint that all groups share.
     of_model = {"dtype": dtype, "kv_cache_dtype": view.kv_cache_dtype, "context_length": model.context_len}
@@ -209,6 +213,15 @@ def _adapters(lora_paths: Any) -> Any:
     if all(hasattr(ref, "lora_id") for ref in lora_paths):
         return {ref.lora_name: ref.lora_id for ref in lora_paths}
     return lora_paths
+
+
+def _digest_of_adapters(lora_paths: Any, folder: str) -> str:
+    """SGLang's ids tell only names and paths. This also makes the host's copies, so the ranks load these very files."""
+    copies = AdapterCopies(folder, group=0)
+    try:
+        return _hashed({ref.lora_name: copies.files(ref.lora_id, ref.lora_path, None).digest for ref in lora_paths})
+    except AdapterUnavailableError as error:
+        raise OSError(f"--lora-paths: {error}") from error
 
 
 def _digests(path: str, revision: str | None, model: Any) -> tuple[str, str]:

@@ -67,7 +67,8 @@ class ClusterPreparation(PreparationPlugin):
         from sglang_kevlar.cluster import configuration  # imports SGLang
 
         server_args, join = launch.server_args, launch.join
-        common = self._taken_over or _configuration(server_args, plan.transfers_kv)
+        adapters_folder = launch.paths.adapters if plan.kevlar.worker_groups else None
+        common = self._taken_over or _configuration(server_args, plan.transfers_kv, adapters_folder)
         node = None
         if join is not None and join.node is not None:
             node = configuration.of_node(server_args, common, plan.kevlar)
@@ -77,11 +78,13 @@ class ClusterPreparation(PreparationPlugin):
         return msgspec.structs.replace(plan, join=join, configuration=common, node_configuration=node, argv=argv)
 
 
-def _configuration(server_args: ServerArgs, transfers_kv: bool = False) -> Configuration:
+def _configuration(
+    server_args: ServerArgs, transfers_kv: bool = False, adapters_folder: str | None = None
+) -> Configuration:
     from sglang_kevlar.cluster import configuration  # imports SGLang
 
     try:
-        return configuration.of(server_args, transfers_kv)
+        return configuration.of(server_args, transfers_kv, adapters_folder)
     except OSError as error:
         raise LaunchRefusedError(
             f"cannot read the model {server_args.model_path!r}: {describe_error(error)}"

@@ -25,6 +25,8 @@ Values = Annotated[dict[Short, Text], Meta(max_length=1024)]
 
 #: The prefixes of secret flags. `Flags` leaves them out, so their resolved values are compared.
 SECRETS = ("watermark_key", "watermark_config")
+#: The key in `Configuration.other` for the content of the --lora-paths adapters. A frontend without groups lacks it.
+ADAPTER_FILES = "the files of --lora-paths"
 #: The suffixes of the flags that a group may give if its frontend does not: the choice of kernels, and the seed that a
 #: frontend has drawn for its groups.
 _LEFT_TO_GROUPS = ("attention_backend", "sampling_backend", "runner_backend", "page_size", "random_seed")
@@ -84,6 +86,8 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             return list(found.values())
         given_mine, given_theirs = self.flags.given, there.flags.given
         chosen = [name for name in unequal(given_mine, given_theirs) if not _is_left_to_groups(name, given_mine)]
+        if ADAPTER_FILES in mine and ADAPTER_FILES in theirs:
+            chosen.append(ADAPTER_FILES)
         found = {
             name: text
             for name, text in found.items()

@@ -40,7 +40,7 @@ class SiblingsPreparation(PreparationPlugin):
             obstacle = "this SGLang release lacks what siblings need"
             return msgspec.structs.replace(plan, kevlar=_without_siblings(plan.kevlar, obstacle))
         try:
-            own = configuration.of(launch.server_args)
+            own = configuration.of(launch.server_args, adapters_folder=launch.paths.adapters)
         except OSError as error:
             obstacle = f"the model's files cannot be read: {error}"
             return msgspec.structs.replace(plan, kevlar=_without_siblings(plan.kevlar, obstacle))

@@ -34,7 +34,7 @@ def decided(
     args = Args(**fields)
     launch = msgspec.structs.replace(plan(KevlarArgs(worker_groups=2, prefill_groups=prefill)), on_device=device)
     resolved = ResolvedLaunch(
-        args, args, list(argv), None, others, can_copy_kv=copies, why_no_more_groups="", why_no_kv_reuse=""
+        None, args, args, list(argv), None, others, can_copy_kv=copies, why_no_more_groups="", why_no_kv_reuse=""
     )
     return roles.decided(launch, resolved).transfers_kv
 

@@ -45,6 +45,7 @@ class FrontendLaunch:
 class ResolvedLaunch:
     """What the preparation has decided by the time that a first plan exists."""
 
+    paths: Paths
     server_args: ServerArgs
     #: the values in effect, where SGLang's own decisions override the flags
     view: Any

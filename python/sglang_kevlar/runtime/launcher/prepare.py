@@ -167,6 +167,7 @@ def prepare(
     # Make the plan, and write it.
     plan = _plan(paths, launch_id, kevlar, server_args, node, capacity.devices, replicas)
     launch = ResolvedLaunch(
+        paths=paths,
         server_args=server_args,
         view=_decided(server_args),
         argv=argv,
