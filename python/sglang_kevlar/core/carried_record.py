@@ -21,8 +21,11 @@ from typing import NamedTuple
 VERSION = "1"
 OFFER_FIELD = "kevlar_record_version"
 RECORD_HEADER = b"x-kevlar-record"
-#: In a request, a `ResumePoint`. In a response, it marks a refusal to resume.
+#: In a request, a `ResumePoint`. In a response, it marks a refusal to resume, with one of the next two values.
 RESUME_HEADER = b"x-kevlar-resume"
+REFUSED = b"refused"
+#: the server must not continue the stream by any other method either
+OTHER_WEIGHTS = b"weights"
 REFUSED_STATUS = 409
 
 #: An SSE field without a meaning. A comment would not do: routers and proxies drop those as keep-alives.

@@ -582,22 +582,26 @@ class Dispatcher(Generic[RequestT]):
             request.budget.forget_output()
         self.clients.forget_output(entry.rid)
 
-    def try_elsewhere(self, request: RequestT, needs_tokens: int = 0, may_wait: bool = False) -> bool:
+    def try_elsewhere(
+        self, request: RequestT, needs_tokens: int = 0, may_wait: bool = False, groups_differ: bool = False
+    ) -> bool:
         """The request's group has refused it. Returns whether it goes to another group or back to its origin, or else
         starts again.
 
         ``needs_tokens``: the context that it needs, if the group is too small. Other refusals count only after a move
-        by choice. ``may_wait``: hold the request if only a group that is starting or drained is large enough.
+        by choice, or if ``groups_differ``. ``may_wait``: hold the request if only a group that is starting or drained
+        is large enough.
         """
-        return self._move_refused(request, needs_tokens, may_wait) or (not needs_tokens and self.start_again(request))
+        has_moved = self._move_refused(request, needs_tokens, may_wait, groups_differ)
+        return has_moved or (not needs_tokens and self.start_again(request))
 
-    def _move_refused(self, request: RequestT, needs_tokens: int, may_wait: bool) -> bool:
+    def _move_refused(self, request: RequestT, needs_tokens: int, may_wait: bool, groups_differ: bool) -> bool:
         eligibility = self.eligibility
         here = self._channel_of(request).lifecycle
         if here.known.is_borrowed:
             self.take_back(request, was_refused=True)
             return True
-        may_fare_better = bool(needs_tokens) or request.origin is not None
+        may_fare_better = bool(needs_tokens) or groups_differ or request.origin is not None
         if request.is_probe or not eligibility.may_move(request) or not may_fare_better:
             return False
         if not needs_tokens:

@@ -69,7 +69,8 @@ class Retries:
         if fault.kind is FaultKind.TOO_LONG:
             return self._on_too_long(request, attempt.group, fault)
         if fault.kind is FaultKind.NOT_RESUMED:
-            return Step.END if dispatcher.try_elsewhere(request) else Step.PASS_ON
+            groups_differ = request.adapter is not None  # in its files, during a rollout
+            return Step.END if dispatcher.try_elsewhere(request, groups_differ=groups_differ) else Step.PASS_ON
         if _is_refused_handover(request, fault) and dispatcher.try_elsewhere(request):
             return Step.END
         has_followed_update = self.aborts.follow_update(request)

@@ -85,7 +85,7 @@ def _stream_plugins(
     if plan.kevlar.siblings is not None and (key := keys.load(plan.kevlar.cluster_key_file)) is not None:
         from sglang_kevlar.streams.carried.server_plugin import CarriedRecordsPlugin
 
-        adapter_identity = (lambda lora_id: lora_id) if weights is None else weights.adapter_identity
+        adapter_identity = (lambda _: None) if weights is None else weights.adapter_identity
         found.append(CarriedRecordsPlugin(key.secret, adapter_identity))
     if plan.frontends > 1:
         assert weights is not None, "the frontends of a launch share the update log"

@@ -40,7 +40,7 @@ class WeightsPlugin(ServerPlugin):
         #: None without --published-weights, and in all frontends but the first
         self._published: PublishedWeights | None = None
 
-    def adapter_identity(self, lora_id: str) -> str:
+    def adapter_identity(self, lora_id: str) -> str | None:
         return adapter_copies.adapter_identity(self._paths.adapters, lora_id)
 
     def request_hooks(self) -> Sequence[MakeHooks]:

@@ -20,6 +20,7 @@ from kevlar_testing.fakes.relay_world import (
     Router,
     count_to,
     counting,
+    error_of,
     eventually,
     respond_with,
     router,
@@ -80,6 +81,8 @@ class Pod:
     proceed: asyncio.Event | None = None
     #: the status with which it refuses any record
     refusal: int = 0
+    #: the value of its `RESUME` header then
+    refusal_cause: bytes = carried_record.REFUSED
     voids_at: int | None = None
     #: how it writes the chunks: alone, joined with the next, or cut, as a busy router or a proxy gets them
     seed: int = 0
@@ -90,7 +93,8 @@ class Pod:
             return await script(asked, write)
         start = self._resumed_at(asked) if RESUME in asked.headers else 0
         if start is None:
-            return await respond_with(self.refusal or 409, headers=b"%b: 1\r\n" % RESUME.encode())(asked, write)
+            header = b"%b: %b\r\n" % (RESUME.encode(), self.refusal_cause)
+            return await respond_with(self.refusal or 409, headers=header)(asked, write)
         is_sse = self.events[0].endswith(b"\n\n")
         await write(HEAD if is_sse else HEAD.replace(b"text/event-stream", b"application/x-ndjson"))
         chance, pending = random.Random(self.seed), b""
@@ -192,6 +196,30 @@ async def test_a_stream_whose_record_is_of_no_use_resumes_as_any_other(pods):
     assert json.loads(workers[1].asked[-1].body)["input_ids"] == [*range(21)]
     unmodified = [each for each, script in zip(workers, pods, strict=True) if not isinstance(script, Pod)]
     assert not any(RECORD in asked.headers for each in unmodified for asked in each.asked)
+
+
+WITH_ADAPTER = count_to(TOKENS) | {"lora_path": "a"}
+RETRAINED = Pod(GENERATED, refusal=409, refusal_cause=carried_record.OTHER_WEIGHTS)
+
+
+async def test_a_stream_passes_a_pod_with_a_retrained_adapter_and_resumes_on_an_equal_one():
+    async with fleet(*in_turn(Pod(GENERATED, 20), RETRAINED, Pod(GENERATED))) as (ours, workers):
+        assert (await ours.ask("/generate", WITH_ADAPTER)).body == b"".join(GENERATED)
+    assert sorted(map(resumes, workers)) == [0, 1, 1]
+
+
+async def test_a_stream_fails_if_only_pods_with_a_retrained_adapter_are_left():
+    async with fleet(Pod(GENERATED, 20), RETRAINED, RETRAINED) as (ours, _):
+        response = await ours.ask("/generate", WITH_ADAPTER)
+    assert tokens_of(response) == [*range(1, 21)] and "other weights" in error_of(response)["message"]
+
+
+@pytest.mark.parametrize("has_adapter", [True, False])
+async def test_a_stream_that_resumes_without_its_record_is_marked_if_it_has_an_adapter(has_adapter):
+    async with fleet(Pod(GENERATED, 20), Pod(GENERATED, refusal=409)) as (ours, _):
+        response = await ours.ask("/generate", WITH_ADAPTER if has_adapter else count_to(TOKENS))
+    assert tokens_of(response) == [*range(1, TOKENS + 1)]
+    assert (b"unknown_weights" in response.body) == has_adapter
 
 
 async def test_a_record_is_not_used_after_another_method_has_written_events():

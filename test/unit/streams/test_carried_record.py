@@ -22,7 +22,9 @@ from sglang_kevlar.core.carried_record import (
     COUNTS_LINE_START,
     KEEP_ALIVE_LINE,
     MAX_RECORD_BYTES,
+    OTHER_WEIGHTS,
     RECORD_HEADER,
+    REFUSED,
     RESUME_HEADER,
     VOID_LINE,
 )
@@ -33,6 +35,7 @@ from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.keep_alive import filler_for
 from sglang_kevlar.streams.carried import lines
 from sglang_kevlar.streams.carried.lines import BadRecordError, Lines, request_digest
+from sglang_kevlar.streams.carried.record import CarriedProgress
 
 pytestmark = pytest.mark.gate
 
@@ -260,6 +263,16 @@ def test_server_with_other_weights_refuses(pod: ScriptedPod, monkeypatch: pytest
     whole = CarriedStream(*REQUESTS[name]).continued(pod.url)
     pod.channel.lifecycle.identity = WeightsIdentity(AT_START, fingerprint="b")
     assert "other weights" in whole.cuts()[0].refusal(pod.url, record=whole.cuts()[5].record)
+
+
+@pytest.mark.parametrize(("digest", "cause"), [("new", OTHER_WEIGHTS), ("id random", REFUSED)])
+def test_refusal_tells_a_retrained_adapter_from_an_unknown_one(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch, digest: str, cause: bytes
+) -> None:
+    monkeypatch.setattr(CarriedProgress, "_adapter_of", lambda *_: "old")
+    cut = cut_of(pod)
+    monkeypatch.setattr(CarriedProgress, "_adapter_of", lambda *_: digest)
+    assert cut.post(pod.url).headers[RESUME_HEADER.decode()] == cause.decode()
 
 
 def test_full_queue_refuses_a_resumed_request_as_any_other(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.carried_record import RECORD_HEADER
+from sglang_kevlar.core.dispatcher import UNKNOWN_WEIGHTS
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.faults import Fault, FaultKind
@@ -30,6 +31,7 @@ from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.resume import routes
 from sglang_kevlar.router.relay.resume.stream import (
     CannotResumeError,
+    OtherWeightsError,
     RelayedStream,
     ResumeSettings,
     WorkerRefusedError,
@@ -112,7 +114,8 @@ class RelayAttempt(ChannelTask):
                 await channel.admit_migrated(self.rid, request.prompt.tokens + request.events, priority)
             await self._run_with_resends()
         except (CannotResumeError, TranscriptLostError) as why:
-            if isinstance(why, CannotResumeError) and request.origin is not None:
+            may_return = isinstance(why, CannotResumeError) and request.origin is not None
+            if may_return or isinstance(why, OtherWeightsError):
                 await channel.recover(self.rid, faults.not_resumed(str(why)))
             cause = "its worker was lost" if request.origin is None else "it has left its worker"
             self._refuse(Failure(502, f"{cause}, and it cannot be resumed: {why}", "not_continuable"))
@@ -392,6 +395,10 @@ class RelayAttempt(ChannelTask):
             self._worker.event_end = stream.event_end
             self._worker.on_marks = partial(self._context.failover.journal.add_marks, self._entry)
             if not await self._resume_from_record(stream):
+                # Only a record shows that an adapter of the same name has the same files on another of our servers.
+                began_on_our_server = first_facts.is_kevlar or first_facts.writes_records
+                if self._request.adapter is not None and self._entry.redirects and began_on_our_server:
+                    self._context.failover.journal.add_mark(self._entry, "unknown_weights", UNKNOWN_WEIGHTS)
                 await stream.resume(self._worker, self)
         self._finish()
 

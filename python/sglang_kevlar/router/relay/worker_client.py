@@ -10,6 +10,7 @@ from typing import Any, NoReturn, TypeAlias
 
 import msgspec
 
+from sglang_kevlar.core.carried_record import OTHER_WEIGHTS, RESUME_HEADER
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.marks import Marks
 from sglang_kevlar.router.relay import pd_requests
@@ -18,7 +19,7 @@ from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
 from sglang_kevlar.router.relay.record import ASK_HEADER, CarriedRecord
 from sglang_kevlar.router.relay.resume import routes
-from sglang_kevlar.router.relay.resume.stream import WorkerRefusedError
+from sglang_kevlar.router.relay.resume.stream import OtherWeightsError, WorkerRefusedError
 from sglang_kevlar.router.relay.worker_events import FaultGate, WholeEvents
 from sglang_kevlar.router.shared.output_limit import lower_output_limit
 from sglang_kevlar.router.workers import faults
@@ -182,12 +183,14 @@ class WorkerClient:
     ) -> AsyncIterator[ServerConnection]:
         """Send the client's request again, and yield the connection with the rest of the stream that has ``record``.
 
-        Raises WorkerRefusedError before the block, and what `_exchange` and `check_status` raise.
+        Raises WorkerRefusedError or OtherWeightsError before the block, and what `_exchange` and `check_status` raise.
         """
         http, (resume_headers, lines) = self._http, record.resume_request()
         headers = http.header_lines(self._channel.http.key is not None) + resume_headers
         exchange = self._exchange(http.method, http.path, http.target, headers, body, True, outputs, lines)
         async with exchange as (status, connection):
+            if (RESUME_HEADER, OTHER_WEIGHTS) in connection.headers:
+                raise OtherWeightsError(f"{self._channel.http.url} has other weights for it")
             if status == 500:  # the record may be the cause, and other methods need none
                 raise WorkerRefusedError(status, message_of(parsed(await connection.read()), status))
             await self._expect_stream(http.path, status, connection)

@@ -14,7 +14,9 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.carried_record import (
     MAX_RECORD_BYTES,
+    OTHER_WEIGHTS,
     RECORD_HEADER,
+    REFUSED,
     REFUSED_STATUS,
     RESUME_HEADER,
     VERSION,
@@ -241,5 +243,5 @@ class _Response:
 async def _refuse(failure: Failure, scope: Scope, receive: Receive, send: Send) -> None:
     logger.warning("A stream on %s is not resumed: %s", scope["path"], failure.message)
     response = own_refusal(Failure(REFUSED_STATUS, failure.message, failure.kind))
-    response.raw_headers.append((RESUME_HEADER, b"refused"))
+    response.raw_headers.append((RESUME_HEADER, OTHER_WEIGHTS if failure.kind == "weights" else REFUSED))
     await response(scope, receive, send)

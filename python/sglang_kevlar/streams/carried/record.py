@@ -13,7 +13,7 @@ import msgspec
 from sglang.srt.managers.io_struct import BatchStrOutput
 
 from sglang_kevlar.core.carried_record import COUNTS_LINE_START, REFUSED_STATUS, VOID_LINE
-from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure, FailureKind
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.marks import Marks
 from sglang_kevlar.core.queue_rules import QUEUE_FULL
@@ -35,16 +35,18 @@ _OCCASIONAL_FIELDS = (
 ) & set(BatchStrOutput.__struct_fields__)
 _occasional_fields = attrgetter(*_OCCASIONAL_FIELDS)
 
-#: Takes a ``lora_id``. The result is equal on servers that have equal weights for the adapter, whatever its name.
-AdapterIdentity: TypeAlias = Callable[[str], str]
+#: Takes a ``lora_id``, and returns the digest of the adapter's files; None if it is unknown.
+AdapterIdentity: TypeAlias = Callable[[str], str | None]
+#: In a record, this and the ``lora_id`` stand for an unknown digest.
+_NO_DIGEST = "id "
 
 #: The names of updates mean nothing on another server, and an update from tensors keeps the fingerprint.
 _UPDATED_WEIGHTS = "weights that were updated at run time cannot be compared between servers"
 
 
-def refusal(why: str) -> Failure:
+def refusal(why: str, kind: FailureKind = "not_continuable") -> Failure:
     """``why``: a clause."""
-    return Failure(REFUSED_STATUS, f"this server cannot resume from the record: {why}", "not_continuable")
+    return Failure(REFUSED_STATUS, f"this server cannot resume from the record: {why}", kind)
 
 
 @dataclass(slots=True)
@@ -194,7 +196,9 @@ class CarriedProgress(Progress):
             self._unsent.append(part.origin)
 
     def _adapter_of(self, request: SglangRequest) -> str | None:
-        return None if request.adapter is None else self._adapter_identity(request.adapter)
+        if request.adapter is None:
+            return None
+        return self._adapter_identity(request.adapter) or _NO_DIGEST + request.adapter
 
     async def _record_output(self, output: Any) -> Any:
         part = None if isinstance(output, list) else self._parts.get(output["meta_info"]["id"])
@@ -236,6 +240,8 @@ class CarriedProgress(Progress):
 
     def refusal_before_replay(self, requests: Sequence[SglangRequest]) -> Failure | None:
         failure = self._refusal_of_any_request(requests[0])
+        if failure is None and any(map(self._has_other_adapter_files, self._numbered)):
+            failure = refusal("it has other weights for the LoRA adapter", "weights")
         if failure is None and (why := self.unrecordable or self._difference()):
             failure = refusal(why)
         self.is_admitted = failure is None
@@ -250,6 +256,13 @@ class CarriedProgress(Progress):
             return Failure(503, "the hold queue is full (see --hold-queue)", "queue_full", RETRY_AFTER_S)
         return QUEUE_FULL if dispatcher.sheds(request.priority) else None
 
+    def _has_other_adapter_files(self, part: _Part) -> bool:
+        if part.origin is None:
+            return False
+        first, own = part.origin.adapter, self._adapter_of(part.request)
+        are_known = all(each is not None and not each.startswith(_NO_DIGEST) for each in (first, own))
+        return are_known and first != own
+
     def _difference(self) -> str:
         """Why this server would not continue what the record has begun; empty if it would."""
         lifecycles = [channel.lifecycle for channel in self._failover.groups.channels.values()]
@@ -261,7 +274,7 @@ class CarriedProgress(Progress):
             if lifecycles and all(part.origin.identity.differs_from(each.identity) for each in lifecycles):
                 return "it has other weights"
             if part.origin.adapter != self._adapter_of(part.request):
-                return "it has other weights for the LoRA adapter"
+                return "its LoRA adapter is not known to be the same"
             if part.origin.prompt != _prompt_digest(part.request):
                 return "it renders another prompt"
         return ""

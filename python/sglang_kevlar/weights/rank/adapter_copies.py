@@ -137,16 +137,16 @@ class AdapterCopies:
                 _remove(self._incomplete)
 
 
-def adapter_identity(folder: str, lora_id: str) -> str:
-    """The digest of the files that this host's ranks have loaded as an adapter, or else its id.
+def adapter_identity(folder: str, lora_id: str) -> str | None:
+    """The digest of the files that this host's ranks have loaded as an adapter; None if it is unknown.
 
-    ``folder``: that of their `AdapterCopies`. An adapter from tensors has no digest, and a random id.
+    ``folder``: that of their `AdapterCopies`. An adapter from tensors has no digest.
     """
     copy = Path(folder, _COPIES, _name(lora_id))
     for file in (copy / _DIGEST, copy.with_suffix(f".{_DIGEST}")):
         with contextlib.suppress(OSError):
             return file.read_text()
-    return lora_id
+    return None
 
 
 def _name(lora_id: str) -> str:

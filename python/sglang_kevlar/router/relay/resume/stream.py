@@ -28,6 +28,10 @@ class WorkerRefusedError(CannotResumeError):
         return self.status in (429, 503)
 
 
+class OtherWeightsError(CannotResumeError):
+    """The worker has found in a record that the stream began with other weights. No method may resume it there."""
+
+
 class Worker(Protocol):
     """A worker, as one client's request uses it: with that client's headers, and with a prefill worker if needed.
 
