@@ -123,12 +123,26 @@ def test_a_stream_that_has_begun_outlives_the_first_failure_of_a_canary() -> Non
 
 
 @each_fault
-def test_a_canary_is_as_long_as_what_the_pod_used_to_serve(fault: Poison) -> None:
+@pytest.mark.parametrize("served", [PROMPT_TOKENS - 8, 3 * PROMPT_TOKENS], ids=["shorter", "longer"])
+def test_a_canary_is_as_long_as_what_the_pod_used_to_serve(fault: Poison, served: int) -> None:
     async def scenario(fleet: Fleet) -> None:
         faulty, *_ = await start(fleet)
-        await ask(fleet, faulty, PROMPT_TOKENS - 8)
+        await ask(fleet, faulty, served)
         break_pod(faulty, fault, from_tokens=100)
         assert (await ask(fleet, faulty)).error == "no_group"
+
+    play_fleet(scenario, router=NO_RETRIES, has_siblings=False)
+
+
+@each_fault
+def test_a_canary_is_as_long_as_a_prompt_that_was_running_well_when_the_fault_began(fault: Poison) -> None:
+    async def scenario(fleet: Fleet) -> None:
+        faulty, *_ = await start(fleet)
+        fleet.send(stream := fleet.new_request(500, PROMPT_TOKENS, is_stream=True), faulty)
+        await asyncio.sleep(2)
+        break_pod(faulty, fault, from_tokens=100)
+        faulty.kill_rank()
+        assert (await end_of(fleet, stream)).error == "no_group"
 
     play_fleet(scenario, router=NO_RETRIES, has_siblings=False)
 
@@ -267,13 +281,14 @@ def test_the_copies_of_a_prompt_that_raises_wait_for_the_verdict_on_the_first(ha
     play_fleet(scenario, has_siblings=has_siblings)
 
 
-def test_a_canary_is_too_short_for_poison_that_crashes_every_pod_by_its_length() -> None:
+@each_fault
+def test_a_canary_is_too_short_for_poison_that_crashes_every_pod_by_its_length(fault: Poison) -> None:
     async def scenario(fleet: Fleet) -> None:
         home, *_ = pods = await start(fleet)
         for pod in pods:
-            break_pod(pod, FAULTS["aborts in prefill"], from_tokens=100)
+            break_pod(pod, fault, from_tokens=100)
         await ask(fleet, home, 90)
         poison = await ask(fleet, home)
-        assert (poison.error, poison.victims) == ("poison", [home, home])
+        assert (poison.error, {*poison.victims}) == ("poison", {home})
 
     play_fleet(scenario, has_siblings=False)

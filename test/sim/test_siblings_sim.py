@@ -58,6 +58,7 @@ def check_is_never_worse(scenario: scenarios.Sized, size: int, seed: int, router
     """Returns how often a request was lent."""
     ours, alone, borrowers, lenders = scenarios.compare(scenario, size, seed, router)
     assert ours.requests == alone.requests
+    assert (ours.errors["poison"], alone.errors["poison"]) == (0, 0), "an innocent request is refused as poison"
     assert ours.failed <= alone.failed, "more requests fail than without siblings"
     assert ours.failed + ours.stalled <= alone.failed + alone.stalled, "more would fail if clients had timeouts"
     for with_siblings, without in zip(ours.poisoned_pods, alone.poisoned_pods, strict=True):

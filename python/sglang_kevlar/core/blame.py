@@ -447,6 +447,8 @@ class Judge:
         strike = Strike(incident, stage, request.delivered_tokens, run_s, is_counted)
         if stage is Stage.DECODE:
             strike.max_unreported_tokens = request.max_unreported_tokens
+        if self.cases.canaries is not None:
+            self.cases.canaries.before_strike(request)
         strike.follows_canary = self._has_canary(request, incident.id)
         wire_rid, charge = incident.identified or (None, None)
         if wire_rid == request.attempt.wire_rid:

@@ -3,9 +3,9 @@
 A replica with a bad GPU fails under any request, and so looks like the victim of poison. So a canary runs on a replica
 before a suspect whose next failure could convict it (`core.proof`). `server.canary` sends it.
 
-A canary is of the suspect's type, and as long as the suspect, but no longer than a request that has run well on this
-server. Many poison requests crash by their length alone. A canary of that length would crash too and acquit them, and
-the router would take them to every server.
+A canary is of the suspect's type, and as long as the longest prompt that has run well on this server, so it serves for
+any suspect. It is no longer, because many poison requests crash by their length alone. A canary of that length would
+crash too and acquit them, and the router would take them to every server.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ class Canaries:
         self.running: dict[EpochId, Canary] = {}
         #: by group: the epoch of the last canary that has passed, and when that was sent
         self._passed: dict[int, tuple[int, float]] = {}
-        #: by their bit length: prompt lengths that are known to be harmless
-        self._harmless_tokens: dict[int, int] = {}
+        #: the length of the next canary
+        self.prompt_tokens = MIN_PROMPT_TOKENS
 
     def on_success(self, request: InFlight) -> None:
         entry = request.entry
         tokens = min(entry.prompt_tokens - entry.cached_tokens, entry.context_tokens - OUTPUT_TOKENS, MAX_PROMPT_TOKENS)
-        if tokens > MIN_PROMPT_TOKENS:
-            self._harmless_tokens[tokens.bit_length()] = tokens
+        self.prompt_tokens = max(self.prompt_tokens, tokens)
 
-    def prompt_tokens(self, suspects: Sequence[InFlight]) -> int:
-        longest = max(request.entry.context_tokens for request in suspects)
-        return max((each for each in self._harmless_tokens.values() if each <= longest), default=MIN_PROMPT_TOKENS)
+    def before_strike(self, request: InFlight) -> None:
+        """A request that has come further than a canary would, without any failure, shows a harmless length too."""
+        if not request.entry.strikes and request.delivered_tokens > OUTPUT_TOKENS:
+            self.on_success(request)
 
     def on_passed(self, epoch_id: EpochId) -> None:
         group, epoch = epoch_id

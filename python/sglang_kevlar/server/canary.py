@@ -85,7 +85,7 @@ class CanarySender(RequestHooks):
     def _send(self, channel: Channel, suspects: list[SglangRequest]) -> None:
         # With the frontend's mark its outputs come back here. The suffix exempts it from --max-queued-requests.
         rid = f"{self._mark}kevlar-canary-{secrets.token_hex(8)}{MIGRATED_SUFFIX}"
-        prompt = array("q", [1]) * self._canaries.prompt_tokens(suspects)
+        prompt = array("q", [1]) * self._canaries.prompt_tokens
         message = request_like(suspects[0].message, rid, prompt, OUTPUT_TOKENS)
         if isinstance(message, TokenizedGenerateReqInput):
             message.cache_salt = rid  # cached KV would spare it the prefill

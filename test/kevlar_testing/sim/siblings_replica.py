@@ -122,7 +122,8 @@ class PodReplica(Replica):
             job.generated += 1
             job.decode_steps += not is_prefill
             text, job.sent = "x" * (job.generated - job.sent), job.generated
-            if has_ended := job.generated == self.world.fleet.requests[number].tokens:
+            ends = self.world.fleet.requests[number].tokens, job.message.sampling_params.max_new_tokens
+            if has_ended := job.generated in ends:
                 self.running.remove(job)
             rows.append((job.message.rid, [token], text, _STOP if has_ended else None))
         if rows:
