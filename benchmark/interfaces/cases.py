@@ -83,7 +83,8 @@ def image(side: int) -> Callable[[random.Random], list[Call]]:
 
 
 def response(chance: random.Random) -> list[Call]:
-    return [("/v1/responses", {"input": text(chance, 20), "max_output_tokens": 200, "stream": True, "store": False})]
+    options = {"model": "model", "max_output_tokens": 200, "stream": True, "store": False}
+    return [("/v1/responses", {"input": text(chance, 20), **options})]
 
 
 def with_schema(chance: random.Random) -> list[Call]:
