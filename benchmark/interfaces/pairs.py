@@ -18,6 +18,7 @@ from sglang_kevlar.verify.launch import ROLES, START_TIMEOUT
 
 SIDES = ("SGLang", "Kevlar")
 CONTEXT_TOKENS, POOL_TOKENS = 131_072, 400_000
+COMMON_FLAGS = ("--sleep-on-idle", "--served-model-name", "model")
 #: One layer, so that the model hides little of what is done around it.
 LAYERS = 1
 #: Frontends that use less than this share of a core have finished their imports.
@@ -31,7 +32,7 @@ def server(kind: str, *flags: str) -> Start:
     def start(side: str, port: int, log: Path, _: ExitStack) -> Launch:
         variables = {"SGLANG_ALLOW_OVERWRITE_LONGER_CONTEXT_LEN": "1"}
         model, is_stock = make_model(kind, LAYERS), side == "SGLang"
-        return Server(model, port, log, "--sleep-on-idle", *flags, groups=1, stock=is_stock, variables=variables)
+        return Server(model, port, log, *COMMON_FLAGS, *flags, groups=1, stock=is_stock, variables=variables)
 
     return start
 
