@@ -93,7 +93,7 @@ def decode_by(compute: Compute) -> Make:
 
     def make(original: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
         def decode(self: Any, *arguments: Any, **options: Any) -> torch.Tensor:
-            without_lengths = (*arguments[:7], None, None, *arguments[7:])
+            without_lengths: tuple[Any, ...] = (*arguments[:7], None, None, *arguments[7:])
             batch = Batch(*without_lengths, **options)
             return batch.output if compute(self, batch) else original(self, *arguments, **options)
 

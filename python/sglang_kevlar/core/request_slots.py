@@ -33,7 +33,8 @@ class RequestSlots:
             if (displaced := self.queue.displaced_by(priority)) is None:
                 return False
             self._settle(displaced.rid, False)
-        name, result = f"\0slot {next(self._numbers)}", asyncio.get_running_loop().create_future()
+        name = f"\0slot {next(self._numbers)}"
+        result: asyncio.Future[bool | Failure] = asyncio.get_running_loop().create_future()
         self._results[name] = result
         self.queue.hold(name, clock.monotonic(), redirected=False, priority=priority)
         self._events.held(name)

@@ -595,8 +595,8 @@ class Sim(ResponseSink):
         if all(group.phase == "ready" for group in self.groups):
             told = {group.id: group.plan for group in self.groups if group.plan is not None}
             assert len(told) == 3 and all(plan.content == str(self.weights) for plan in told.values())
-            for plan in told.values():
-                assert plan.target is not None and self.groups[int(plan.target.name)].epoch == plan.target.epoch
+            for each in told.values():
+                assert each.target is not None and self.groups[int(each.target.name)].epoch == each.target.epoch
 
 
 def simulate(

@@ -231,19 +231,19 @@ def test_a_response_with_many_choices_is_built_in_a_thread(served: Any, path: st
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(manager, "outputs", outputs)
-        for serving, name in (
+        for endpoint, name in (
             (app.state.openai_serving_completion, "_build_completion_response"),
             (app.state.openai_serving_chat, "_build_chat_response"),
         ):
-            note(serving, name)
+            note(endpoint, name)
         upstreams = post(served, path, {"model": "m", **body}, threads=False)
         assert fails or built == [threading.main_thread()], upstreams.text
         built.clear()
         ours = post(served, path, {"model": "m", **body}, threads=True)
         assert fails or (len(built) == 1 and built != [threading.main_thread()])
-        for serving in (app.state.openai_serving_completion, app.state.openai_serving_chat):
+        for endpoint in (app.state.openai_serving_completion, app.state.openai_serving_chat):
             for name in ("_build_completion_response", "_build_chat_response"):
-                vars(serving).pop(name, None)
+                vars(endpoint).pop(name, None)
     texts = [re.sub(r'"(created|id)":[^,]*', "", response.text) for response in (ours, upstreams)]
     assert texts[0] == texts[1] and ours.status_code == upstreams.status_code == (400 if fails else 200)
     assert fails or len(ours.json()["choices"]) == 200
