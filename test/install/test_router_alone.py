@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+import sys
 import tomllib
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -21,6 +23,12 @@ from kevlar_testing.ports import free_port
 pytestmark = pytest.mark.gate
 
 PROGRAMS = Path(__file__).with_name("programs")
+#: Without SGLang, the router also runs on Pythons for which SGLang has no build.
+PYTHONS = {
+    "pinned": f"python{(REPOSITORY / '.python-version').read_text().strip()}",
+    "oldest": sys.executable,
+    "newest": "python3.15",
+}
 MAX_ENVIRONMENT_BYTES = 100_000_000
 MAX_RESIDENT_BYTES = 100 << 20
 TOKENS = 400
@@ -42,9 +50,11 @@ def constraints(versions: str) -> str:
     scope="module", params=["pinned", *(pytest.param(each, marks=pytest.mark.slow) for each in ("oldest", "newest"))]
 )
 def installed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, wheel: Path) -> Environment:
-    """The parameter names the versions of the dependencies."""
+    """The parameter names the versions of Python and of the dependencies."""
+    if (python := shutil.which(PYTHONS[request.param])) is None:
+        pytest.skip(f"{PYTHONS[request.param]} is missing")
     folder = tmp_path_factory.mktemp("router-alone")
-    environment = Environment(folder / "venv", "--without-pip")
+    environment = Environment(folder / "venv", "--without-pip", python=python)
     (folder / "constraints.txt").write_text(constraints(request.param))
     install_with_dependencies(environment, wheel, folder / "constraints.txt")
     return environment

@@ -39,7 +39,10 @@ def check(device: str, *, system: bool) -> None:
         raise CannotInstallError(f"SGLang-Kevlar runs on Linux, and this is {sys.platform}")
     if not (3, 11) <= sys.version_info[:2] <= (3, 13):
         version = ".".join(map(str, sys.version_info[:2]))
-        raise CannotInstallError(f"SGLang needs Python 3.11, 3.12 or 3.13, and {sys.executable} is {version}")
+        raise CannotInstallError(
+            f"SGLang needs Python 3.11, 3.12 or 3.13, and {sys.executable} is {version}\n"
+            "Make an environment with one of those, and install SGLang-Kevlar there:  python3.13 -m venv kevlar"
+        )
     if not system and not _in_environment():
         raise CannotInstallError(
             f"{sys.executable} is in no virtual environment\n"

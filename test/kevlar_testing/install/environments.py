@@ -20,10 +20,10 @@ from kevlar_testing.paths import REPOSITORY
 class Environment:
     """A virtual environment, with a helper to run its commands."""
 
-    def __init__(self, path: Path, *options: str) -> None:
-        subprocess.run([sys.executable, "-m", "venv", *options, str(path)], check=True, timeout=300)
+    def __init__(self, path: Path, *options: str, python: str = sys.executable) -> None:
+        subprocess.run([python, "-m", "venv", *options, str(path)], check=True, timeout=300)
         self.bin = path / "bin"
-        self.packages = path / f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
+        (self.packages,) = path.glob("lib/python*/site-packages")
         #: without the test's own PYTHONPATH, which points to the working tree
         self.variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
 
