@@ -241,14 +241,19 @@ class OutputProcessor:
         if request.outcome is not None and len(tokens):
             request.outcome.first_token = True
         if entry.redirects and len(tokens):
-            # If no group had started the request, no work was lost.
-            context = 0 if is_first and not entry.ever_started else entry.context_tokens - len(tokens)
+            had_no_work = is_first and not entry.ever_started  # no group had started the request
+            context = 0 if had_no_work else entry.context_tokens - len(tokens)
             # The first of several tokens was ready earlier, but waited for a report, or for the end of a stop string.
             held_back_s = (now - request.begun_at) * (1 - 1 / steps)
-            recomputed = request.recomputed_now
-            redirect = self._events.resumed(entry.rid, recomputed, context - recomputed, held_back_s, last_output_at)
-            if redirect is not None:
-                self._clients.on_migration_complete(entry.rid, redirect)
+            self._report_resume(request, context, held_back_s, last_output_at)
+
+    def _report_resume(
+        self, request: SglangRequest, context_tokens: int, held_back_s: float, last_output_at: float | None
+    ) -> None:
+        rid, recomputed = request.entry.rid, request.recomputed_now
+        redirect = self._events.resumed(rid, recomputed, context_tokens - recomputed, held_back_s, last_output_at)
+        if redirect is not None:
+            self._clients.on_migration_complete(rid, redirect)
 
     def _on_aborted(self, channel: Channel, request: SglangRequest, abort: AbortReq) -> None:
         entry, reason = request.entry, abort.finished_reason

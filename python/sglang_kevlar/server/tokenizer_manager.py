@@ -286,8 +286,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         constraint = None
         for plugin in self._call_gates:
             constraint = await plugin.admit_call(request) or constraint
-        if outcome is not None and (progress := outcome.kept or outcome.carried) is not None:
-            progress.name(obj)
+        _name_as_recorded(obj, outcome)
         call = self.calls.begins(obj.rid)
         if outcome is not None and obj.rid is None:
             obj.rid = request_ids.traced_rid(outcome.path, outcome.headers)
@@ -581,6 +580,12 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
 def _has_grammar(request: Any) -> bool:
     params = request.sampling_params
     return bool(params.json_schema or params.regex or params.ebnf or params.structural_tag)
+
+
+def _name_as_recorded(obj: GenerateReqInput | EmbeddingReqInput, outcome: RequestOutcome | None) -> None:
+    """A request that resumes from a record keeps the id that its client knows."""
+    if outcome is not None and (progress := outcome.kept or outcome.carried) is not None:
+        progress.name(obj)
 
 
 async def _never_disconnected() -> bool:
