@@ -67,7 +67,7 @@ async def test_early_hints_and_trailers_of_a_response_do_not_become_its_headers(
 async def exchange(app, request_line: bytes, rest: bytes = b"\r\n") -> bytes:
     async with served_app.serving(app) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(request_line + b" HTTP/1.1\r\nConnection: close\r\n" + rest)
+        writer.write(request_line + b" HTTP/1.1\r\nHost: router\r\nConnection: close\r\n" + rest)
         response = await reader.read()
         writer.close()
     return response

@@ -218,7 +218,7 @@ async def test_a_client_that_never_reads_loses_its_slot_at_the_timeout():
     limits = {"max_concurrent_requests": 1, "request_timeout_secs": 0.5, "queue_timeout_secs": 10.0}
     async with worker(flood) as server, router(server, **limits) as ours, served_app.serving(ours.app) as port:
         _, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(b"POST /flood HTTP/1.1\r\n\r\n")
+        writer.write(b"POST /flood HTTP/1.1\r\nHost: router\r\n\r\n")
         await eventually(lambda: server.asked)
         queued = await ours.ask("/generate", {"text": "a"})
         writer.transport.abort()

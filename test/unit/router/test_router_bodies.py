@@ -29,7 +29,8 @@ async def first_status(app, request_line: str, length: int) -> int:
     """The first status that a client gets which announces a body and waits for permission to send it."""
     async with served_app.serving(app) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(f"{request_line} HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n\r\n".encode())
+        headers = f"Host: router\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n"
+        writer.write(f"{request_line} HTTP/1.1\r\n{headers}\r\n".encode())
         line = await reader.readline()
         writer.close()
     return int(line.split()[1])

@@ -420,7 +420,7 @@ def test_sglangs_app_has_the_routes_we_replace() -> None:
 @pytest.mark.parametrize(("queued", "probes"), [(0, 1), (3, 0)])
 async def test_no_health_probe_joins_the_queue_of_another_frontends_requests(queued: int, probes: int) -> None:
     """It would yield to them for as long as any waits."""
-    channel = SimpleNamespace(received=0, reports_progress=True)
+    channel = SimpleNamespace(received=0, reports_progress=True, step_counters=tuple)
 
     async def generate_one(group: int) -> None:
         channel.received += 1

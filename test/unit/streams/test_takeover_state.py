@@ -26,7 +26,7 @@ NOT_CARRIED = {
     "the new frontend builds it from the HTTP request": """
         Entry: rid prompt_tokens max_new_tokens weights non_resumable_reason bound_to
         SglangRequest: entry outcome call max_new_tokens priority ignores_eos is_probe has_stop_strings is_streamed
-        SglangRequest: message attribution_line fast_path _blocks
+        SglangRequest: message attribution_line fast_path _blocks _journal_interval
         RequestOutcome: path headers has_unchecked_grammar is_unsafe submitted rids media body_bytes kept fast_path
         RequestOutcome: carried end_with_client on_dispatch in_fleet is_retried_by_router
         Call: weights constraint names tokenizes requests adapters
@@ -40,7 +40,7 @@ NOT_CARRIED = {
     "it is about the current attempt, and the new frontend begins another one": """
         Entry: attempt started had_token is_progress_presumed
         SglangRequest: cause cached_tokens_on_group found_group_full begun_at recomputed_now worker_meta writer
-        SglangRequest: _replayed ran_on
+        SglangRequest: _replayed ran_on max_unreported_tokens
         Call: begun
     """,
     "it is about the lost frontend's queues, clock or names of replicas, and only steers placement": """
