@@ -341,7 +341,7 @@ def test_missing_mooncake_package_or_libraries_are_reported_at_launch(
         )
     message = str(refused.value)
     assert message.startswith("--shadow-transport mooncake: ") and cause in message
-    assert "pip install 'sglang-kevlar[mooncake]'" in message and "apt-get install libibverbs1" in message
+    assert "pip install 'sglang-kevlar[mooncake]'" in message and "apt-get install ibverbs" in message
     monkeypatch.undo()
 
 

@@ -73,7 +73,7 @@ def load(host: str = "") -> Any:
         raise TransportError(
             f"Mooncake Transfer Engine cannot be imported: {error}. Install the package (pip install "
             "'sglang-kevlar[mooncake]', with CUDA 'sglang-kevlar[mooncake-cuda]') and the libraries that it needs "
-            "(Debian: apt-get install libibverbs1 librdmacm1 libnuma1)"
+            "(Debian: apt-get install ibverbs-providers libcurl4 libnuma1)"
         ) from None
     return engine
 
