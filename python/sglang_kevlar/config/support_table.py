@@ -466,7 +466,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "four latest ones.",
         ran="test/e2e/test_flags.py",
     ),
-    Served("enable_http2", "Needs `granian`, as with SGLang.", ran="test/e2e/test_flags.py"),
+    Served("enable_http2", "Needs `granian<3`, as with SGLang.", ran="test/e2e/test_flags.py"),
     Served("served_model_name", "The same for all groups.", ran="test/clients/test_clients.py"),
     Served(
         "log_requests",
