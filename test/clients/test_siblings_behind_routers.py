@@ -43,7 +43,7 @@ POISON_TOKENS = 300
 POISON_SEEDS = itertools.count(100)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="class")
 def fleet(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[KevlarPod]]:
     folder, env = tmp_path_factory.mktemp("pods"), {keys.ENVIRONMENT: keys.generate()}
     with running_siblings(3, models / "llama-f32", folder, env=env) as running:
@@ -134,28 +134,35 @@ def test_a_restarted_pod_serves_next_turns_from_its_own_store(pods: list[KevlarP
     assert all(0 <= count <= 64 for count in recomputed), recomputed
 
 
-@pytest.mark.parametrize("n", [1, 3])
-@pytest.mark.parametrize("prompt_tokens", [POISON_TOKENS + 1, POISON_TOKENS - 10], ids=["prefill", "decode"])
-def test_a_request_that_kills_every_rank_takes_down_two_pods_at_most(
-    pods: list[KevlarPod], router: str, prompt_tokens: int, n: int
-) -> None:
-    prompt = tokens(prompt_tokens, next(POISON_SEEDS))
-    body = {"model": MODEL_NAME, "input_ids": prompt, "sampling_params": {"n": n, "ignore_eos": True}}
-    before = [pod.faults.crashes for pod in pods]
+class TestPoison:
+    """On pods of their own. Pods that fail on a length which they used to serve are broken, and answer 503."""
 
-    def crashed() -> list[KevlarPod]:
-        return [pod for pod, crashes in zip(pods, before, strict=True) if pod.faults.crashes > crashes]
+    @pytest.mark.parametrize("n", [1, 3])
+    @pytest.mark.parametrize("prompt_tokens", [POISON_TOKENS + 1, POISON_TOKENS - 10], ids=["prefill", "decode"])
+    def test_a_request_that_kills_every_rank_takes_down_two_pods_at_most(
+        self, pods: list[KevlarPod], router: str, prompt_tokens: int, n: int
+    ) -> None:
+        for pod in pods:  # a lender that has never run so large a prefill would suspect its load
+            batch = [tokens(100, next(POISON_SEEDS)) for _ in range(16)]
+            warm_up = {"input_ids": batch, "sampling_params": {"max_new_tokens": 1}}
+            assert ask(pod.url, "/generate", warm_up, TIMEOUT_S).status == 200
+        prompt = tokens(prompt_tokens, next(POISON_SEEDS))
+        body = {"model": MODEL_NAME, "input_ids": prompt, "sampling_params": {"n": n, "ignore_eos": True}}
+        before = [pod.faults.crashes for pod in pods]
 
-    with ThreadPoolExecutor(1) as thread:
-        with contextlib.ExitStack() as restarts:
-            for pod in pods:
-                pod.faults.plant(ILLEGAL_ACCESS, context=POISON_TOKENS)
-                restarts.enter_context(pod.faults.slow_restarts())
-            asked = thread.submit(ask, router, "/generate", body, TIMEOUT_S)
-            eventually(lambda: len(crashed()) >= 2 and all(pod.faults.restarts_waiting for pod in crashed()), 120)
-            (spared,) = (pod for pod in pods if pod not in crashed())
-            spared.wait_ready()
-        answer = asked.result()
+        def crashed() -> list[KevlarPod]:
+            return [pod for pod, crashes in zip(pods, before, strict=True) if pod.faults.crashes > crashes]
 
-    assert answer.status == 400, answer
-    assert len(crashed()) == 2
+        with ThreadPoolExecutor(1) as thread:
+            with contextlib.ExitStack() as restarts:
+                for pod in pods:
+                    pod.faults.plant(ILLEGAL_ACCESS, context=POISON_TOKENS)
+                    restarts.enter_context(pod.faults.slow_restarts())
+                asked = thread.submit(ask, router, "/generate", body, TIMEOUT_S)
+                eventually(lambda: len(crashed()) >= 2 and all(pod.faults.restarts_waiting for pod in crashed()), 120)
+                (spared,) = (pod for pod in pods if pod not in crashed())
+                spared.wait_ready()
+            answer = asked.result()
+
+        assert answer.status == 400, answer
+        assert len(crashed()) == 2
