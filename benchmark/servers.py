@@ -18,6 +18,7 @@ import psutil
 sys.path.append(str(Path(__file__).resolve().parents[1] / "test"))
 
 from kevlar_testing import shared_memory
+from sglang_kevlar.runtime.launcher import standby_frontend
 from sglang_kevlar.verify import launch
 from sglang_kevlar.verify.launch import START_TIMEOUT
 
@@ -26,6 +27,8 @@ ROOT = Path(__file__).resolve().parents[1]
 TINY_MODEL_FLAGS = ("--dtype", "float32", "--random-seed", "7")
 #: by the number of layers
 MODEL_FOLDERS = {1: "models/one-layer", 4: "models/four-layers"}
+#: Frontends that use less than this share of a core have finished their imports.
+IDLE_CORES = 0.1
 #: Starts each launcher. The tests of the quick runs replace it, to fork launchers that have SGLang imported already.
 start_process: Callable[..., Any] = subprocess.Popen
 
@@ -77,6 +80,12 @@ class Launch(launch.Launch):
 class Server(launch.Server, Launch):
     def __init__(self, *arguments: Any, default_flags: Sequence[str] = TINY_MODEL_FLAGS, **options: Any) -> None:
         super().__init__(*arguments, default_flags=default_flags, **options)
+
+    def wait_for_standby_frontend(self) -> None:
+        """It imports SGLang some time after the start, which takes a core once in a server's life."""
+        time.sleep(standby_frontend.START_DELAY_S)
+        while self.busy_cores(launch.ROLES["frontend"]) > IDLE_CORES:
+            pass
 
 
 class WorkerGroup(Launch):

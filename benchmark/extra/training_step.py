@@ -113,6 +113,8 @@ def main() -> None:
         }
         for server in servers.values():
             server.wait_ready()
+        if not args.quick:
+            servers["Kevlar"].wait_for_standby_frontend()
         results |= asyncio.run(measure(servers, args))
     print(f"{report.describe(machine)}\n\n{table(results)}")
 

@@ -13,16 +13,13 @@ from urllib.request import urlopen
 
 from options import ROUTER_PYTHON
 from servers import ROOT, Launch, Server, make_model
-from sglang_kevlar.runtime.launcher import standby_frontend
-from sglang_kevlar.verify.launch import ROLES, START_TIMEOUT
+from sglang_kevlar.verify.launch import START_TIMEOUT
 
 SIDES = ("SGLang", "Kevlar")
 CONTEXT_TOKENS, POOL_TOKENS = 131_072, 400_000
 COMMON_FLAGS = ("--sleep-on-idle", "--served-model-name", "model")
 #: One layer, so that the model hides little of what is done around it.
 LAYERS = 1
-#: Frontends that use less than this share of a core have finished their imports.
-IDLE_CORES = 0.1
 
 #: Starts a side on a port, with a log. It may leave further processes on the stack.
 Start = Callable[[str, int, Path, ExitStack], Launch]
@@ -71,9 +68,7 @@ def start_pair(name: str, args: argparse.Namespace, folder: Path, stack: ExitSta
     for url, launch in sides.values():
         _wait_until_ready(f"{url}/{'readiness' if name == 'router' else 'health'}", launch)
     if isinstance(ours := sides["Kevlar"][1], Server) and not args.quick:
-        time.sleep(standby_frontend.START_DELAY_S)  # then the standby frontend imports SGLang
-        while ours.busy_cores(ROLES["frontend"]) > IDLE_CORES:
-            pass
+        ours.wait_for_standby_frontend()
     return sides
 
 
