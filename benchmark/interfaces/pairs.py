@@ -36,6 +36,7 @@ def server(kind: str, *flags: str) -> Start:
 
 def engine(side: str, port: int, log: Path, _: ExitStack) -> Launch:
     arguments = {"model_path": str(make_model("llama", LAYERS)), "device": "cpu", "dtype": "float32"}
+    arguments |= {} if side == "SGLang" else {"worker_groups": 1}
     program = Path(__file__).with_name("engine_program.py")
     return Launch([sys.executable, str(program), side, str(port), json.dumps(arguments | {"sleep_on_idle": True})], log)
 
