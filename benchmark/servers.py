@@ -84,8 +84,10 @@ class Server(launch.Server, Launch):
     def wait_for_standby_frontend(self) -> None:
         """It imports SGLang some time after the start, which takes a core once in a server's life."""
         time.sleep(standby_frontend.START_DELAY_S)
+        deadline = time.monotonic() + START_TIMEOUT
         while self.busy_cores(launch.ROLES["frontend"]) > IDLE_CORES:
-            pass
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"the frontends are still busy after {START_TIMEOUT:g} s; see {self.log}")
 
 
 class WorkerGroup(Launch):
