@@ -53,6 +53,7 @@ MAX_MESSAGE_LENGTH = 500
 
 NOT_SERVED = "the weights that it began with are no longer served"
 UNKNOWN_WEIGHTS = "it was resumed on a worker group whose weights are not known to be the same"
+UNKNOWN_ADAPTER = "it was resumed on a worker whose LoRA adapter is known only by its name, and may be retrained"
 MIXED_CALL = "its prompts or choices ran on different weights"
 OUTDATED_WEIGHTS = "its worker has restarted with weights that the other workers have left"
 
@@ -60,6 +61,16 @@ OUTDATED_WEIGHTS = "its worker has restarted with weights that the other workers
 def owes_abort(request: InFlight) -> bool:
     """See `AttemptBudget.owes_abort`."""
     return request.budget is not None and request.budget.owes_abort(request.delivered_tokens)
+
+
+def _may_change_adapter(request: InFlight, target: GroupLifecycle) -> bool:
+    """Whether ``target`` may have other files under the name of the request's adapter.
+
+    Our own groups all have the same. For a relayed stream, only its record shows that (`router.relay.attempt`).
+    """
+    if request.adapter is None or request.is_relayed:
+        return False
+    return any(not group.known.is_supervised for group in (request.ran_on, target) if group is not None)
 
 
 @dataclass(eq=False, repr=False)
@@ -689,6 +700,8 @@ class Dispatcher(Generic[RequestT]):
             is_planned = request.cause is Cause.HANDOFF  # under PD disaggregation, every response has two groups
             if match is Match.UNKNOWN and not (is_at_home or is_planned):
                 journal.add_mark(entry, "unknown_weights", UNKNOWN_WEIGHTS)
+            elif not is_at_home and _may_change_adapter(request, target):
+                journal.add_mark(entry, "unknown_weights", UNKNOWN_ADAPTER)
             journal.note_identity(entry, needed)
         elif entry.marks:
             journal.remove_mark(entry, "outdated_weights")

@@ -363,6 +363,18 @@ async def test_request_waits_for_the_only_worker_with_its_adapter_while_that_is_
         assert await result == RIGHT and ours.tries == [1, 1]
 
 
+@pytest.mark.parametrize(("adapter", "expected"), [("a", {"unknown_weights"}), (None, set())])
+async def test_failover_is_marked_if_the_stream_has_an_adapter_that_may_be_retrained(fleet, adapter, expected) -> None:
+    async with fleet(info=LORA) as ours:
+        await load_adapter(ours, 0, 1)
+        marks = marks_of_responses(ours)
+        stream = await ours.begin(adapter=adapter)
+        await ours.workers[0].die()
+        assert await stream == RIGHT and ours.tries == [1, 1]
+        assert await ours.ask(tokens=2, adapter=adapter) == RIGHT
+        assert marks == [expected, set()]
+
+
 @pytest.mark.slow
 async def test_drain_leaves_a_stream_on_the_only_worker_with_its_adapter(fleet) -> None:
     async with fleet(info=LORA) as ours:

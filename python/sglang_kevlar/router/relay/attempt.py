@@ -11,7 +11,7 @@ from typing import Any
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.carried_record import RECORD_HEADER
-from sglang_kevlar.core.dispatcher import UNKNOWN_WEIGHTS
+from sglang_kevlar.core.dispatcher import UNKNOWN_ADAPTER
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.faults import Fault, FaultKind
@@ -395,10 +395,9 @@ class RelayAttempt(ChannelTask):
             self._worker.event_end = stream.event_end
             self._worker.on_marks = partial(self._context.failover.journal.add_marks, self._entry)
             if not await self._resume_from_record(stream):
-                # Only a record shows that an adapter of the same name has the same files on another of our servers.
-                began_on_our_server = first_facts.is_kevlar or first_facts.writes_records
-                if self._request.adapter is not None and self._entry.redirects and began_on_our_server:
-                    self._context.failover.journal.add_mark(self._entry, "unknown_weights", UNKNOWN_WEIGHTS)
+                # Only a record shows that an adapter of the same name has the same files on another worker.
+                if self._request.adapter is not None and self._entry.redirects:
+                    self._context.failover.journal.add_mark(self._entry, "unknown_weights", UNKNOWN_ADAPTER)
                 await stream.resume(self._worker, self)
         self._finish()
 
