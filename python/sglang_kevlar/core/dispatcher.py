@@ -787,7 +787,8 @@ class Dispatcher(Generic[RequestT]):
             return self.pass_on_abort(request)
         if aborts and request.entry.attempt is not None:
             self.abort_attempt(request)
-        self.events.refused(rid, failure.kind, failure.message)
+        if failure.reaches_client:
+            self.events.refused(rid, failure.kind, failure.message)
         self.close(request.entry, failure)
         if request.outcome is not None and request.outcome.fail(failure):
             # One sub-request of a batch or of n > 1 failed, so the HTTP request failed, and the others are not needed.

@@ -32,6 +32,8 @@ class Failure:
     kind: FailureKind
     #: seconds for the Retry-After header; None if a retry would fail again
     retry_after: int | None = None
+    #: False if it goes to our router, which resumes the response elsewhere or reports a failure of its own
+    reaches_client: bool = True
 
 
 class RefusedError(Exception):

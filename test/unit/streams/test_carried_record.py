@@ -275,11 +275,31 @@ def test_refusal_tells_a_retrained_adapter_from_an_unknown_one(
     assert cut.post(pod.url).headers[RESUME_HEADER.decode()] == cause.decode()
 
 
-def test_full_queue_refuses_a_resumed_request_as_any_other(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def counted_refusals(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    kinds: list[str] = []
+    monkeypatch.setattr(pod.manager.metrics, "refused", kinds.append)
+    return kinds
+
+
+def test_refused_record_counts_as_no_failed_request_because_the_router_resumes_it(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch, counted_refusals: list[str]
+) -> None:
+    cut = cut_of(pod)
+    assert "more tokens" in cut.refusal(pod.url, body={**cut.body, "max_tokens": 2})
+    monkeypatch.setattr(pod.manager.tokenizer, "chat_template", "Be brief. " + pod.manager.tokenizer.chat_template)
+    assert "another prompt" in cut.refusal(pod.url)
+    assert counted_refusals == []
+
+
+def test_full_queue_refuses_a_resumed_request_as_any_other(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch, counted_refusals: list[str]
+) -> None:
     cut = cut_of(pod)
     monkeypatch.setattr(pod.manager.failover.dispatcher, "sheds", lambda _: True)
     response = cut.post(pod.url)
     assert response.status_code == 503 and RESUME_HEADER.decode() not in response.headers
+    assert counted_refusals == ["queue_full"]
 
 
 def test_known_poison_request_is_refused_with_a_record_too(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,7 +46,7 @@ _UPDATED_WEIGHTS = "weights that were updated at run time cannot be compared bet
 
 def refusal(why: str, kind: FailureKind = "not_continuable") -> Failure:
     """``why``: a clause."""
-    return Failure(REFUSED_STATUS, f"this server cannot resume from the record: {why}", kind)
+    return Failure(REFUSED_STATUS, f"this server cannot resume from the record: {why}", kind, reaches_client=False)
 
 
 @dataclass(slots=True)
@@ -311,6 +311,9 @@ class CarriedProgress(Progress):
 
     def on_replayed(self, batch: Any, request: SglangRequest) -> None:
         """The router has the message already."""
+
+    def refusal_of_replay(self, rid: str, why: str) -> Failure:
+        return refusal(why)
 
     def refusal_after_replay(self) -> Failure | None:
         self._history.outputs.clear()  # they take far more memory than the journal's tokens

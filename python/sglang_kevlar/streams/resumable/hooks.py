@@ -66,8 +66,7 @@ class ResumableStreamHooks(RequestHooks):
             if failure is None and await self._replay_outputs(requests, progress, recorded):
                 failure = progress.refusal_after_replay()
         except (ReplayError, wire.NotEncodableError) as problem:
-            why = f"request {requests[0].entry.rid}: the record from its lost frontend cannot be replayed: {problem}"
-            failure = Failure(500, why, "not_continuable")
+            failure = progress.refusal_of_replay(requests[0].entry.rid, str(problem))
         recorded.requests = None
         await self._resume(requests, recorded, failure)
 

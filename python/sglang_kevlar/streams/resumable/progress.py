@@ -157,6 +157,11 @@ class Progress:
     def refusal_before_replay(self, requests: Sequence[SglangRequest]) -> Failure | None:
         return None
 
+    def refusal_of_replay(self, rid: str, why: str) -> Failure:
+        """`read` has raised."""
+        message = f"request {rid}: the record from its lost frontend cannot be replayed: {why}"
+        return Failure(500, message, "not_continuable")
+
     def refusal_after_replay(self) -> Failure | None:
         return None
 
