@@ -29,6 +29,8 @@ LARGE_BODIES_BUDGET_BYTES = 4 << 30
 BODY_COPIES = 4
 #: What Python adds for each parsed JSON value, and for each array or object. Token ids take ten times their JSON.
 VALUE_BYTES, CONTAINER_BYTES = 64, 192
+#: all bytes but those that separate values, or begin an array or an object
+_NOT_COUNTED = bytes(byte for byte in range(256) if byte not in b",[{")
 #: A neighbour in the cgroup may leave little memory at startup, which must not make ordinary requests fail for good.
 MIN_MEMORY_BYTES = 64 << 20
 #: How long a client may send nothing in the middle of a body, whose first part takes memory that others need.
@@ -83,8 +85,9 @@ def memory_for_bodies() -> int:
 
 def memory_of(piece: bytes) -> int:
     """An estimate of the memory that this piece of a JSON body takes until its response ends."""
-    containers = piece.count(b"[") + piece.count(b"{")
-    return BODY_COPIES * len(piece) + VALUE_BYTES * piece.count(b",") + CONTAINER_BYTES * containers
+    punctuation = piece.translate(None, _NOT_COUNTED)  # one pass, which is faster than a single `count` of the piece
+    values = punctuation.count(b",")
+    return BODY_COPIES * len(piece) + VALUE_BYTES * values + CONTAINER_BYTES * (len(punctuation) - values)
 
 
 class BodyBudget:

@@ -7,6 +7,7 @@ JSON is known, so only values that are wrong for every model are refused.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 _PROMPTS = ("text", "input_ids", "prompt", "input")
@@ -88,6 +89,12 @@ def _listed(value: Any) -> list[Any]:
 
 
 def _outside_vocabulary(name: str, tokens: Any, vocab_size: int | None) -> Iterator[str]:
-    for token in tokens if isinstance(tokens, list) else ():
-        if isinstance(token, int) and not 0 <= token < (vocab_size or 1 << 31):
+    if not isinstance(tokens, list):
+        return
+    end = vocab_size or 1 << 31
+    with suppress(TypeError):
+        if min(tokens, default=0) >= 0 and max(tokens, default=0) < end:
+            return  # the loop would take longer than parsing the prompt
+    for token in tokens:
+        if isinstance(token, int) and not 0 <= token < end:
             yield f"{name}: token {token} is not in the model's vocabulary"
