@@ -156,7 +156,8 @@ class RestartedRank(contextlib.ExitStack):
 
     def _run_steps(self) -> None:
         queue = PromotionQueue(self._lookups, self._layout.block_bytes, self._promoter.is_round_staged)
-        messages = [each for req in self._requests for each in queue.add(req, self._lookups.find(req, CONTENT))]
+        orders = self._lookups.find_all(self._requests, CONTENT)
+        messages = [each for req, order in zip(self._requests, orders, strict=True) for each in queue.add(req, order)]
         while messages or queue:
             for message in pickle.loads(pickle.dumps(messages)):  # the broadcast to all ranks
                 if isinstance(message, PromoteRoundReq):

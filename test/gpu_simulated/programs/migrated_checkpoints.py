@@ -121,7 +121,7 @@ class Moves(DrivenScheduler):
         replication.shadow.exporter.content = ""
         contexts = [req.origin_input_ids + req.output_ids[:DELIVERED_TOKENS] for req in self.whole]
         requests = (scored(context, NEW_TOKENS - DELIVERED_TOKENS) for context in contexts)
-        yield from self.serve([replication.lookups.find(request, CONTENT), request] for request in requests)
+        yield from self.serve([*replication.lookups.find_all([request], CONTENT), request] for request in requests)
 
 
 def logprob_difference(whole: Any, resumed: Any) -> float:

@@ -147,12 +147,13 @@ class Rank:
         return Lookups(self.sender.store, BLOCK, BLOCK_BYTES, self.tree, lambda: False, self.counters, False, shape)
 
     def find(self, req: Any, content: str = "weights", tail_tokens: int = 1) -> PromoteReq | None:
-        return self.lookups(tail_tokens).find(tokenized("r", [*req.origin_input_ids, *req.output_ids]), content)
+        request = tokenized("r", [*req.origin_input_ids, *req.output_ids])
+        return self.lookups(tail_tokens).find_all([request], content)[0]
 
     def find_next_turn(self, req: Any, changed: int = 0) -> PromoteReq | None:
         """The chat template has removed the output, and changed the last ``changed`` tokens of the prompt."""
         kept = req.origin_input_ids[: len(req.origin_input_ids) - changed]
-        return self.lookups().find(tokenized("r", [*kept, *[9] * 50]), "weights")
+        return self.lookups().find_all([tokenized("r", [*kept, *[9] * 50])], "weights")[0]
 
     def promoted(self, order: PromoteReq | None, least: Any = lambda own: own) -> tuple[int, list[int]] | None:
         """The length of the prefix that a promotion inserts, and the numbers in its checkpoint."""
@@ -225,7 +226,7 @@ def test_later_prompts_find_a_window_within_an_interval_of_the_prompts_end(
 ) -> None:
     rank = Rank(Slots.WINDOW)
     rank.decode(3 * GRID, req := rank.prefill(prompt_tokens, cached, chunk))
-    regenerated = rank.lookups().find(tokenized("r", req.origin_input_ids), "weights")
+    (regenerated,) = rank.lookups().find_all([tokenized("r", req.origin_input_ids)], "weights")
     for order in (regenerated, rank.find_next_turn(req), rank.find_next_turn(req, checkpoints.TEMPLATE_TOKENS)):
         position, numbers = rank.promoted(order)
         assert (position, numbers) == window_at(position)

@@ -117,6 +117,15 @@ def test_a_prefix_in_the_store_is_promoted_right_before_its_request(world: World
     assert (world.counters.lookups, world.counters.hits) == (2, 1)
 
 
+def test_the_requests_of_a_step_share_one_call_of_the_store(world: World) -> None:
+    world.store.held = Mock(wraps=world.store.held)
+    misses = [tokenized(f"miss {number}", [100 + number, *PROMPT]) for number in range(100)]
+    too_short, hit = tokenized("short", PROMPT[:3]), tokenized("hit", PROMPT)
+    *before, promote, found, last = world.rank.with_promotions([*misses[:-1], too_short, hit, misses[-1]])
+    assert (before, found, last) == ([*misses[:-1], too_short], hit, misses[-1])
+    assert list(promote.tokens) == PROMPT[:BLOCK] and world.store.held.call_count == 1
+
+
 def test_a_promotion_covers_full_blocks_and_excludes_the_last_token(world: World) -> None:
     promote = world.rank.with_promotions([tokenized("a", PROMPT[:BLOCK])])[0]
     assert not isinstance(promote, PromoteReq)  # the last of 16 tokens must be computed, so no block is full
@@ -416,7 +425,7 @@ class FullPool(World):
         self.orders = {}
         for name, context in self.contexts.items():
             self.put(context)
-            self.orders[name] = self.lookups.find(tokenized(name, [*context, 1]), "old")
+            self.orders[name] = self.lookups.find_all([tokenized(name, [*context, 1])], "old")[0]
 
     def queue(self, names: str) -> None:
         self.promoter.waiting = lambda: [waiting_request(name, self.contexts[name]) for name in names]
@@ -444,7 +453,7 @@ class IdleReplica(FullPool):
 
     def promote_ahead(self, tokens: list[int]) -> None:
         self.put(tokens)
-        self.promoter.apply(replace(self.lookups.find(tokenized("x", [*tokens, 1]), "old"), ahead=True))
+        self.promoter.apply(replace(self.lookups.find_all([tokenized("x", [*tokens, 1])], "old")[0], ahead=True))
 
     def cached_blocks(self, *contexts: list[int]) -> list[int]:
         return [self.lookups.cached_blocks(array("q", each), (None, None)) for each in contexts]

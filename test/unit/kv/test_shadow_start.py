@@ -51,11 +51,11 @@ def test_no_kv_is_looked_up_for_a_pool_that_is_released_or_about_to_be() -> None
     shadow: Any = RankShadow.__new__(RankShadow)
     shadow.content, shadow._flushing, shadow._released = "w", False, set()
     shadow.lookups, shadow.promotions, shadow.awaited = MagicMock(), MagicMock(), MagicMock()
-    shadow.lookups.find.return_value = None
+    shadow.lookups.find_all.return_value = [None]
 
     def looked_up_weights(*before: Any) -> str:
         shadow.with_promotions([*before, greedy(array("q", [1, 2]), 1)])
-        return shadow.lookups.find.call_args.args[1]
+        return shadow.lookups.find_all.call_args.args[1]
 
     assert looked_up_weights() == "w"
     assert looked_up_weights(ReleaseMemoryOccupationReqInput()) == ""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 from array import array
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from sglang.srt.mem_cache.radix_cache import RadixKey
@@ -72,6 +72,16 @@ class CheckpointShape(NamedTuple):
     tail_tokens: int = 1
 
 
+class _Search(NamedTuple):
+    """A lookup, up to its first question to the store."""
+
+    content: str
+    origin: Origin
+    tokens: array[int]
+    #: it ends with the first block that the store must have
+    chain: KeyChain
+
+
 class Lookups:
     """The first rank's search for what can be promoted."""
 
@@ -103,47 +113,55 @@ class Lookups:
         self._reached: dict[bytes, int] = {}
         self._declined: set[bytes] = set()
 
-    def find(self, message: Any, content: str, audits: bool = True) -> PromoteReq | None:
-        """What to promote for a request that has just arrived; None for most."""
-        if not content or (context := context_of(message)) is None:
-            return None
-        if (promote := self._find(content, *context)) is None:
-            return None
-        self._counters.hits += 1
-        return dataclasses.replace(promote, audited=message.rid) if audits and self._audit() else promote
+    def find_all(self, messages: Sequence[Any], content: str) -> list[PromoteReq | None]:
+        """What to promote for each of the requests that have just arrived; None for most."""
+        orders = self._find(content, map(context_of, messages)) if content else [None for _ in messages]
+        self._counters.hits += sum(order is not None for order in orders)
+        return orders
+
+    def with_audit(self, order: PromoteReq, rid: str) -> PromoteReq:
+        """Turn a share of the hits into audits."""
+        return dataclasses.replace(order, audited=rid) if self._audit() else order
 
     def find_queued(self, req: Any, content: str) -> PromoteReq | None:
-        """Like `find`, for a request in the scheduler's queue."""
+        """What to promote for a request in the scheduler's queue."""
         if not content or not is_found_by_tokens(req):
             return None
-        return self._find(content, (req.extra_key, req.cache_salt), tokens_of(req, 0, req.seqlen))
+        return self._find(content, [((req.extra_key, req.cache_salt), tokens_of(req, 0, req.seqlen))])[0]
 
-    def _find(self, content: str, origin: Origin, tokens: array[int]) -> PromoteReq | None:
-        if self._checkpoint is None:
-            return self._find_rows(content, origin, tokens)
-        return self._find_checkpoints(self._checkpoint, content, origin, tokens)
+    def _find(self, content: str, contexts: Iterable[tuple[Origin, array[int]] | None]) -> list[PromoteReq | None]:
+        """The scheduler waits for each call of the store's process, so one call finds all contexts that miss."""
+        searches = [None if context is None else self._begin(content, *context) for context in contexts]
+        first_keys = [search.chain.keys[-1] for search in searches if search is not None]
+        self._counters.lookups += len(first_keys)
+        held = self._store.held(first_keys) if first_keys else set()
+        return [self._finish(search) if search and search.chain.keys[-1] in held else None for search in searches]
 
-    def _find_rows(self, content: str, origin: Origin, tokens: array[int]) -> PromoteReq | None:
-        # The last token is computed in any case, for its logits.
-        usable = (len(tokens) - 1) // self._block
-        first = self.cached_blocks(tokens, origin)
-        if first >= usable:
+    def _begin(self, content: str, origin: Origin, tokens: array[int]) -> _Search | None:
+        """None if the store cannot have anything that the context needs."""
+        # Cached rows do not show that the radix tree has a checkpoint. Only all ranks together can ask for that.
+        first = self.cached_blocks(tokens, origin) if self._checkpoint is None else 0
+        if first >= self._usable_blocks(tokens):
             return None
-        self._counters.lookups += 1
         chain = KeyChain(root_key(content, *origin), self._block)
         chain.grow(tokens[: (first + 1) * self._block])
-        if chain.keys[first] not in self._store:
-            return None
-        chain.grow(tokens[(first + 1) * self._block : usable * self._block])
+        return _Search(content, origin, tokens, chain)
+
+    def _usable_blocks(self, tokens: array[int]) -> int:
+        """The last token is computed in any case, for its logits."""
+        return (len(tokens) - 1) // self._block
+
+    def _finish(self, search: _Search) -> PromoteReq | None:
+        content, origin, tokens, chain = search
+        if self._checkpoint is not None:
+            return self._find_checkpoints(self._checkpoint, content, origin, tokens)
+        first = len(chain.keys) - 1
+        chain.grow(tokens[(first + 1) * self._block : self._usable_blocks(tokens) * self._block])
         return self.promotion(tokens, origin, first, chain.keys[first:])
 
     def _find_checkpoints(
         self, shape: CheckpointShape, content: str, origin: Origin, tokens: array[int]
     ) -> PromoteReq | None:
-        """Cached rows do not show that the radix tree has a checkpoint. Only all ranks together can ask for that."""
-        self._counters.lookups += 1
-        if not (first_key := self.names_of(content, origin, tokens[: self._block])) or first_key[0] not in self._store:
-            return None
         keys = self.names_of(content, origin, tokens)
         whole = (each for each in self._whole_checkpoints(keys) if each <= len(tokens) - shape.tail_tokens)
         if not (found := tuple(itertools.islice(whole, RECENT_CHECKPOINTS))):

@@ -53,8 +53,12 @@ class Store(abc.ABC):
     def capacity(self, for_running: bool = False) -> int:
         """How many blocks of finished, or of running, requests the store can hold with the memory that it has now."""
 
+    def __contains__(self, key: bytes) -> bool:
+        return bool(self.held([key]))
+
     @abc.abstractmethod
-    def __contains__(self, key: bytes) -> bool: ...
+    def held(self, keys: Sequence[bytes]) -> set[bytes]:
+        """Those of ``keys`` that the store holds."""
 
     @abc.abstractmethod
     def count(self, keys: Sequence[bytes]) -> int:
@@ -178,9 +182,9 @@ class ShadowStore(Store):
         self.unpin(())  # removes the invalid blocks that the pins have kept
         self.take_dropped()
 
-    def __contains__(self, key: bytes) -> bool:
-        # Without the lock: one dictionary lookup, which is atomic, and only a hint by the time it is used.
-        return key in self._index
+    def held(self, keys: Sequence[bytes]) -> set[bytes]:
+        # Without the lock: each dictionary lookup is atomic, and only a hint by the time it is used.
+        return {key for key in keys if key in self._index}
 
     def put(self, parcel: ParcelMessage, data: np.ndarray, source: bytes = b"") -> list[bytes]:
         """Raises DamagedBlockError; blocks before the damaged one stay."""

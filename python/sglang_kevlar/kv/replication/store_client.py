@@ -96,8 +96,8 @@ class StoreClient(Store):
 
     # -- calls; see `ShadowStore` and `ShadowServer`
 
-    def __contains__(self, key: bytes) -> bool:
-        return self.count([key]) > 0
+    def held(self, keys: Sequence[bytes]) -> set[bytes]:
+        return self._call(set(), "store.held", keys)
 
     def count(self, keys: Sequence[bytes]) -> int:
         return self._call(0, "store.count", keys)

@@ -23,6 +23,8 @@ SEND_HWM = 65_536
 #: how long a ready group has to connect; it retries every 10 ms
 CONNECT_TIMEOUT_S = 10.0
 CONNECT_POLL_INTERVAL_S = 0.002
+#: a plain integer, because an operation on ZMQ's enum takes as long as the query of the socket
+_POLLIN = int(zmq.POLLIN)
 
 
 class EpochSockets:
@@ -121,7 +123,7 @@ class GroupChannel(Channel):
                 io_struct.sock_send(self._requests, message, zmq.NOBLOCK | more)
 
     def _has_message(self) -> bool:
-        return bool(int(self._outputs.get(zmq.EVENTS)) & zmq.POLLIN)
+        return bool(int(self._outputs.get(zmq.EVENTS)) & _POLLIN)
 
     def _on_readable(self) -> None:
         """ZMQ's descriptor also becomes readable without a message, and stays so until ``EVENTS`` is read."""
