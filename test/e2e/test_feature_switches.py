@@ -72,11 +72,11 @@ def through_a_kill(server: Server, seed: int) -> list:
 @pytest.mark.parametrize(
     ("device", "fault", "kv_feature"),
     [
-        ("cpu", "raises", "kv-replication"),
         ("simulated GPU", "wrong", "kv-replication"),
         *(
             pytest.param(*each, marks=pytest.mark.slow)
             for each in [
+                ("cpu", "raises", "kv-replication"),
                 ("cpu", "raises", "kv-promotion"),
                 ("cpu", "wrong", "kv-promotion"),
                 ("cpu", "wrong", "kv-replication"),

@@ -70,7 +70,7 @@ def test_responses_are_handed_off_and_survive_a_crash_of_either_group(models: Pa
 @pytest.mark.parametrize(
     ("model", "recomputed", "flags"),
     [
-        pytest.param("qwen3-next-f32", 256, (), marks=needs_checkpoints),
+        pytest.param("qwen3-next-f32", 256, (), marks=[slow, needs_checkpoints]),
         pytest.param("mellum-f32", 256, (), marks=[slow, needs_checkpoints]),
         pytest.param("mla-f32", 64, ("--tp-size", "2", "--page-size", "16"), marks=slow),
         pytest.param("mla-moe-f32", 32, ("--tp-size", "2", "--attn-dp-size", "2"), marks=slow),

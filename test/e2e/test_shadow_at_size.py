@@ -26,7 +26,7 @@ DP_ATTENTION = "--dp-size 2 --enable-dp-attention --tp-size"
     [
         pytest.param("llama-f32", EAGLE, id="EAGLE"),
         pytest.param("llama-f32", f"{DRAFTS} NGRAM", id="NGRAM", marks=pytest.mark.slow),
-        pytest.param("mla-moe-f32", f"{DP_ATTENTION} 2", id="DP attention"),
+        pytest.param("mla-moe-f32", f"{DP_ATTENTION} 2", id="DP attention", marks=pytest.mark.slow),
         pytest.param("mla-moe-f32", f"{DP_ATTENTION} 4", id="DP ranks that share a store", marks=pytest.mark.slow),
         pytest.param("llama-f32", f"{EAGLE} --page-size 16", id="EAGLE with pages", marks=pytest.mark.slow),
         pytest.param("llama-f32", "--pp-size 2", id="pipeline", marks=pytest.mark.slow),
@@ -49,6 +49,7 @@ def test_replicas_that_cannot_read_each_others_pools_resume_exactly_from_replica
         assert len(recomputed) >= 3 and max(recomputed) <= RECOMPUTED
 
 
+@pytest.mark.slow
 def test_poisoned_draft_kv_costs_accepted_drafts_and_changes_no_output(models, tmp_path):
     poison, flags = tmp_path / "poison", ["--keep-kv", "off", *EAGLE.format(models).split()]
     env = {warm.BROKEN: "poisoned_draft_kv", "KEVLAR_TEST_POISON": str(poison)}

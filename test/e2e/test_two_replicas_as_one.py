@@ -100,6 +100,7 @@ def test_a_pause_and_a_checksum_look_like_those_of_one_engine(server: Server, mo
     assert updated["num_paused_requests"] == 0 and " | " not in updated["message"]
 
 
+@pytest.mark.slow
 def test_probes_at_full_replicas_are_no_demand_and_hinder_no_preemption(server: Server, start: Any) -> None:
     for group, priority in enumerate((100, 0)):
         with drained(server, 1 - group):

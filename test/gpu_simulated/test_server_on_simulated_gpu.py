@@ -180,6 +180,7 @@ def test_a_rank_outlives_its_epoch(models: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.slow
 def test_the_kv_pool_keeps_its_size_through_restarts_on_a_gpu_of_limited_memory(models: Path, tmp_path: Path) -> None:
     """SGLang sizes the pool by the free memory, of which the persistent weights and KV cache already take a part."""
     pytest.importorskip("cuda.bindings")

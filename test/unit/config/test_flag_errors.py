@@ -172,6 +172,7 @@ def test_the_demo_fetches_no_model_for_wrong_flags(flag: str, monkeypatch: pytes
     assert exit_.value.code == 2
 
 
+@pytest.mark.slow
 def test_config_file_is_read_as_utf_8_in_any_locale_and_an_empty_entry_is_unset(tmp_path: Path) -> None:
     file = tmp_path / "flags.yaml"
     file.write_text("# für zwei\nmodel-path: org/name\nserved-model-name:\nweight-version: é\n", encoding="utf-8")
