@@ -115,7 +115,7 @@ class Lookups:
 
     def find_all(self, messages: Sequence[Any], content: str) -> list[PromoteReq | None]:
         """What to promote for each of the requests that have just arrived; None for most."""
-        orders = self._find(content, map(context_of, messages)) if content else [None for _ in messages]
+        orders = self._find(content, [context_of(message) if content else None for message in messages])
         self._counters.hits += sum(order is not None for order in orders)
         return orders
 
