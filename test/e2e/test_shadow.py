@@ -248,7 +248,8 @@ def test_every_layout_replicates_its_shards(models: Path, tmp_path: Path, model:
         assert server.log.read_text(errors="replace").count("KV cache replication is off") == 0
 
 
-@pytest.mark.parametrize("name", [pytest.param("tcp", marks=pytest.mark.slow), "mooncake"])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["tcp", "mooncake"])
 @pytest.mark.timeout(900)
 def test_kv_is_replicated_over_other_transports(models: Path, tmp_path: Path, name: str) -> None:
     """Two kills, so that a restarted group both receives and sends KV. TCP is authenticated with the cluster key."""
