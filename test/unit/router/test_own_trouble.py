@@ -18,7 +18,7 @@ from kevlar_testing.fakes.mock_fleet import RIGHT, SHORT_LEASE, Fleet, fleets
 from kevlar_testing.fakes.mock_worker import StandIn, answer
 from kevlar_testing.fakes.relay_world import eventually
 from kevlar_testing.fakes.router_process import client, events_of, router_process
-from sglang_kevlar.core import faults
+from sglang_kevlar.core import failover, faults, rebalance
 from sglang_kevlar.router.workers import addresses, http, worker_channel
 from sglang_kevlar.router.workers.table import WorkerAddress
 
@@ -85,6 +85,23 @@ async def test_workers_keep_their_requests_and_new_ones_wait(fleet, error, cause
         assert [await running, await waiting] == [RIGHT, RIGHT]
         assert not ours.failovers and sum(ours.tries) == 2
     assert caplog.text.count("Cannot poll") == 2 and cause in caplog.text and "retrying" not in caplog.text
+
+
+async def test_request_whose_wait_is_over_is_not_moved_during_its_prefill(fleet, monkeypatch) -> None:
+    monkeypatch.setattr(rebalance, "MIN_WAIT_S", 0.02)
+    monkeypatch.setattr(worker_channel.WorkerChannel, "report_queues", lambda *_: None)  # as between two polls
+    async with fleet() as ours:
+        with monkeypatch.context() as patch:
+            for worker in ours.workers:
+                worker.hangs = True
+            fail_connects(patch, ours, os_error(errno.EMFILE))
+            waiting = ours.ask(tokens=5)
+            await eventually(lambda: any(each.held_requests for each in ours.failover.groups.channels.values()))
+        await eventually(lambda: sum(ours.tries))
+        await asyncio.sleep(2 * failover.POLL_INTERVAL_S)
+        for worker in ours.workers:
+            worker.hangs = False
+        assert await waiting == RIGHT and sum(ours.tries) == 1
 
 
 async def test_request_that_has_waited_in_vain_gets_503_with_the_cause(fleet, monkeypatch) -> None:

@@ -371,11 +371,13 @@ class WorkerChannel(QueuedChannel):
     async def _wait_for_capacity(self, rid: str) -> None:
         """Wait before a retry. Meanwhile the request counts as queued, so `core.rebalance` may move or withdraw it."""
         self.waiting_for_capacity.add(rid)
-        self.lifecycle.queued_requests = max(self.lifecycle.queued_requests, len(self.waiting_for_capacity))
+        self.lifecycle.queued_requests += 1
         try:
             await asyncio.sleep(QUEUE_FULL_INTERVAL_S)
         finally:
             self.waiting_for_capacity.discard(rid)
+        # The worker may start this try at once, and a move would then waste its work. A move does its own subtraction.
+        self.lifecycle.queued_requests = max(0, self.lifecycle.queued_requests - 1)
 
     @contextmanager
     def watching(self, rid: str, outputs: Callable[[], int], is_streamed: bool, rank: Any) -> Iterator[None]:
