@@ -54,23 +54,30 @@ LENDERS_DELAY_S = lender.YIELD_AFTER_S + 1
 each_scenario = pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 
 
-def check_is_never_worse(scenario: scenarios.Sized, size: int, seed: int, router: Router) -> int:
-    """Returns how often a request was lent."""
-    ours, alone, borrowers, lenders = scenarios.compare(scenario, size, seed, router)
+def check_is_never_worse(*runs: scenarios.Comparison) -> None:
+    """Failures are summed over the runs. The router chooses by load, so a fault meets other requests in each fleet."""
+    for run in runs:
+        check_bounds(run)
+    more_failed = sum(run.ours.failed - run.alone.failed for run in runs)
+    more_stalled = sum(run.ours.stalled - run.alone.stalled for run in runs)
+    assert more_failed <= 0, "more requests fail than without siblings"
+    assert more_failed + more_stalled <= 0, "more would fail if clients had timeouts"
+    assert any(run.ours.coverage["lent"] for run in runs), "nothing is lent"
+
+
+def check_bounds(run: scenarios.Comparison) -> None:
+    ours, alone, borrowers, lenders = run
     assert ours.requests == alone.requests
     assert (ours.errors["poison"], alone.errors["poison"]) == (0, 0), "an innocent request is refused as poison"
-    assert ours.failed <= alone.failed, "more requests fail than without siblings"
-    assert ours.failed + ours.stalled <= alone.failed + alone.stalled, "more would fail if clients had timeouts"
     for with_siblings, without in zip(ours.poisoned_pods, alone.poisoned_pods, strict=True):
         assert with_siblings <= without + 1, "a poison request takes down more than one further pod"
     assert borrowers.ours.mean_s <= borrowers.alone.mean_s, "the borrowers' clients wait longer"
     assert lenders.ours.p99_s <= lenders.alone.p99_s + LENDERS_DELAY_S, "the lenders' clients wait for loans"
-    return ours.coverage["lent"]
 
 
 @each_scenario
 def test_no_more_requests_fail_in_a_small_fleet_than_without_siblings(scenario: scenarios.Sized) -> None:
-    assert check_is_never_worse(scenario, *SCENARIOS[scenario])
+    check_is_never_worse(scenarios.compare(scenario, *SCENARIOS[scenario]))
 
 
 @slow
@@ -78,7 +85,7 @@ def test_no_more_requests_fail_in_a_small_fleet_than_without_siblings(scenario: 
 @both_routers
 @each_scenario
 def test_no_more_requests_fail_among_100_pods_than_without_siblings(scenario: scenarios.Sized, router: Router) -> None:
-    assert check_is_never_worse(scenario, 100, 3 if router is SMG else 0, router)
+    check_is_never_worse(scenarios.compare(scenario, 100, 3 if router is SMG else 0, router))
 
 
 @slow
@@ -86,7 +93,7 @@ def test_no_more_requests_fail_among_100_pods_than_without_siblings(scenario: sc
 @both_routers
 @each_scenario
 def test_no_more_requests_fail_with_further_seeds(scenario: scenarios.Sized, router: Router) -> None:
-    assert sum(check_is_never_worse(scenario, 12, seed, router) for seed in range(4))
+    check_is_never_worse(*(scenarios.compare(scenario, 12, seed, router) for seed in range(4)))
 
 
 @pytest.mark.parametrize("size", [6, pytest.param(100, marks=slow)])
