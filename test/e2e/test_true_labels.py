@@ -174,13 +174,14 @@ def test_the_rest_of_an_update_is_refused_after_all_replicas_have_lost_its_begin
 
 def test_an_update_that_fails_while_the_frontend_crashes_is_not_made(launch, tmp_path):
     (broken := tmp_path / "broken").mkdir()
-    os.mkfifo(file := broken / "pytorch_model.bin")  # holds the rank in its load
+    os.mkfifo(file := broken / "pytorch_model.bin")  # holds the rank in its load, until a writer opens it
     with Server(launch, tmp_path / "log") as server, ThreadPoolExecutor(1) as trainer:
         at_launch = sample(server)
         call = trainer.submit(update, server, broken, "new")
-        with file.open("wb"):  # returns when a rank reads
-            os.kill(server.frontend_pid(), signal.SIGKILL)
-            assert isinstance(call.exception(), httpx.TransportError)
+        eventually(lambda: "Update engine weights online from disk begin" in server.log.read_text(), 120)
+        os.kill(server.frontend_pid(), signal.SIGKILL)
+        assert isinstance(call.exception(), httpx.TransportError)
+        with file.open("r+b", buffering=0):  # unlike "wb", this waits for no reader
             file.unlink()
             file.write_bytes(b"no checkpoint")
         server.wait(lambda s: sorted(group["epoch"] for group in s["groups"]) == [1, 2], "one restart", 120)
