@@ -73,5 +73,6 @@ def test_a_restarted_pod_finds_its_own_checkpoints(pods: list[KevlarPod]) -> Non
     next_turn = history + tokens(30, 6)
     found = scored_prompt(next_turn, 5).run(server.url)
     computed = scored_prompt(next_turn, 5, cache_salt="baseline").run(server.url)
-    assert found.cached >= MIN_CACHED_TOKENS and store_of(server.status())["inherited_tokens"] > 0
+    assert found.cached >= MIN_CACHED_TOKENS
+    server.wait(lambda status: store_of(status)["inherited_tokens"] > 0, "the new rank's counters", 30)
     assert computed.cached == 0 and largest_difference([computed], [found]) <= LOGPROB_TOLERANCE
