@@ -88,8 +88,10 @@ class GroupLifecycle:
         self.is_kv_full = False
         #: of an external worker: the wire ids of the unstarted requests that were evidently queued at the last poll
         self.passed_over: set[str] = set()
-        #: how many requests wait in its queue, or for a place in that queue; moves since its last report are deducted
-        self.queued_requests = 0
+        #: how many requests its last report has in its queue, less those that have moved since
+        self.queue_length = 0
+        #: of an external worker: the wire ids of the requests that wait in the router for a place in that queue
+        self.waiting_for_capacity: set[str] = set()
         #: the last report of each DP rank, and when one came (monotonic time)
         self.ranks: dict[int, RankReport] = {}
         self.reported_at = math.inf
@@ -290,7 +292,18 @@ class GroupLifecycle:
 
     def report_queues(self, ranks: Mapping[int, RankReport], now: float) -> None:
         self.ranks.update(ranks)
-        self.queued_requests, self.reported_at = sum(rank.queued for rank in self.ranks.values()), now
+        self.queue_length, self.reported_at = sum(rank.queued for rank in self.ranks.values()), now
+
+    def dequeue(self, wire_rid: str) -> None:
+        """A queued request moves away."""
+        if wire_rid in self.waiting_for_capacity:
+            self.waiting_for_capacity.remove(wire_rid)
+        else:
+            self.queue_length = max(0, self.queue_length - 1)
+
+    @property
+    def queued_requests(self) -> int:
+        return self.queue_length + len(self.waiting_for_capacity)
 
     @property
     def reported_requests(self) -> int:

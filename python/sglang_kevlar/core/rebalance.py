@@ -362,8 +362,8 @@ class Rebalancer:
         if group is not None:
             request.queue_moves += 1
         request.left_queues[source.lifecycle] = source.ended_requests, _tries(request, source) + 1
+        source.lifecycle.dequeue(request.attempt.wire_rid)
         self._dispatcher.relocate(request, queued.cause, group)
-        source.lifecycle.queued_requests = max(0, source.lifecycle.queued_requests - 1)
 
     def _capacity_for(self, queued: Queued, targets: Targets) -> GroupLoad | None:
         """The group that should run a request from now on. One that will move shortly may reserve it."""

@@ -95,7 +95,7 @@ def test_only_the_workers_own_report_shows_that_it_lacks_kv():
         w.submit("shares a prefix")
         await asyncio.sleep(1)
         assert not held(w)
-        w.known[0].lifecycle.is_kv_full, w.known[0].lifecycle.queued_requests = True, 3
+        w.known[0].lifecycle.is_kv_full, w.known[0].lifecycle.queue_length = True, 3
         await asyncio.sleep(0.3)
         w.submit("new")
         assert held(w) == ["queued", "shares a prefix", "new"]
@@ -108,9 +108,9 @@ def test_requests_stay_held_at_a_worker_whose_kv_other_clients_fill():
         await stream_waits(w, places=100)
         w.known[0].lifecycle.is_kv_full, sent = True, len(w.requests(0))
         for _ in range(10):
-            w.known[0].lifecycle.queued_requests = 2
+            w.known[0].lifecycle.queue_length = 2
             await asyncio.sleep(1)
-            w.known[0].lifecycle.queued_requests = 0
+            w.known[0].lifecycle.queue_length = 0
             await asyncio.sleep(1)
         assert held(w) == ["queued"] and len(w.requests(0)) == sent
 

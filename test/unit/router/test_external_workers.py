@@ -478,8 +478,8 @@ async def test_embedding_is_retried_when_the_queue_is_full() -> None:
 
     one = object.__new__(channel.ExternalWorkerChannel)
     one.http, one.ask, one.put = SimpleNamespace(url="", key=None), ask, got.append
-    one._worker_rids, one._wire_ids, one._own_runs, one.waiting_for_capacity = {}, WireIds(), {}, set()
-    one.lifecycle = SimpleNamespace(queued_requests=0)
+    one._worker_rids, one._wire_ids, one._own_runs = {}, WireIds(), {}
+    one.lifecycle = SimpleNamespace(waiting_for_capacity=set())
     one.on_fault, one.tokens, one._labels = on_fault, 0, {}
     await one._embed(SimpleNamespace(rid="e", input_ids=[1]), {}, ClientRequest())
     assert got[-1].embeddings == [[0.5]]

@@ -104,6 +104,21 @@ async def test_request_whose_wait_is_over_is_not_moved_during_its_prefill(fleet,
         assert await waiting == RIGHT and sum(ours.tries) == 1
 
 
+async def test_request_whose_client_leaves_while_it_waits_no_longer_counts_as_queued(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(worker_channel, "QUEUE_FULL_INTERVAL_S", 60)
+    monkeypatch.setattr(rebalance, "MIN_WAIT_S", 60)
+    monkeypatch.setattr(worker_channel.WorkerChannel, "report_queues", lambda *_: None)  # as between two polls
+    async with fleets("relay", tmp_path, monkeypatch)() as ours:
+        channels = list(ours.failover.groups.channels.values())
+        with monkeypatch.context() as patch:
+            fail_connects(patch, ours, os_error(errno.EMFILE))
+            waiting = ours._front.begin("/generate", {"input_ids": [1, 7]})
+            await eventually(lambda: any(each.lifecycle.queued_requests for each in channels))
+            await waiting.leave()
+            await eventually(lambda: not any(each.held_requests for each in channels))
+            assert [each.lifecycle.queued_requests for each in channels] == [0, 0]
+
+
 async def test_request_that_has_waited_in_vain_gets_503_with_the_cause(fleet, monkeypatch) -> None:
     monkeypatch.setattr(faults, "QUEUE_FULL_TIMEOUT_S", 0.1)
     async with fleet() as ours:

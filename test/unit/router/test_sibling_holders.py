@@ -169,7 +169,7 @@ def test_a_queue_at_the_holder_sends_a_turn_elsewhere_only_if_its_pool_is_full(i
     async def script(fleet: Fleet) -> None:
         next_turn = await fleet.lose_a_shared_conversation()
         holder = fleet.known[HOLDER].lifecycle
-        holder.queued_requests, holder.is_kv_full = 1, is_kv_full
+        holder.queue_length, holder.is_kv_full = 1, is_kv_full
         assert (fleet.choose(next_turn) != HOLDER) == is_kv_full
 
     in_fleet(script)

@@ -314,7 +314,7 @@ class WorkerMonitor:
 
     def _has_lost_name(self) -> bool:
         """A terminating pod loses its name at once, and still finishes its requests. So those are waited for."""
-        is_idle = self.channel is None or self.channel.running <= len(self.channel.waiting_for_capacity)
+        is_idle = self.channel is None or self.channel.running <= len(self.channel.lifecycle.waiting_for_capacity)
         return self.http.host.is_gone and is_idle and not self._is_handing_over()
 
     def _is_handing_over(self) -> bool:

@@ -116,8 +116,6 @@ class WorkerChannel(QueuedChannel):
         #: those of `_watches` that get each token as it is generated
         self._streams: set[Watch] = set()
         self._signs = QueueSigns(self.server.capacity // self.server.ranks)
-        #: Requests that wait because the worker's queue is full.
-        self.waiting_for_capacity: set[str] = set()
         #: For each request whose output limit this worker has refused: the limit to send instead.
         self.output_limits: dict[str, int] = {}
         self._has_refused_abort = False
@@ -185,11 +183,10 @@ class WorkerChannel(QueuedChannel):
         self.lifecycle.ranks.clear()  # a poll may fail
         self.lifecycle.report_queues(self._signs.update(loads, watches, now), now)
         self.lifecycle.passed_over = self._signs.passed_over
-        self.lifecycle.queued_requests += len(self.waiting_for_capacity)
 
     @property
     def held_requests(self) -> int:
-        return len(self.waiting_for_capacity) + self._throttle.waiting
+        return len(self.lifecycle.waiting_for_capacity) + self._throttle.waiting
 
     def queued(self) -> Iterable[tuple[str, float]]:
         return self._signs.retracted().items()
@@ -370,14 +367,11 @@ class WorkerChannel(QueuedChannel):
 
     async def _wait_for_capacity(self, rid: str) -> None:
         """Wait before a retry. Meanwhile the request counts as queued, so `core.rebalance` may move or withdraw it."""
-        self.waiting_for_capacity.add(rid)
-        self.lifecycle.queued_requests += 1
+        self.lifecycle.waiting_for_capacity.add(rid)
         try:
             await asyncio.sleep(QUEUE_FULL_INTERVAL_S)
         finally:
-            self.waiting_for_capacity.discard(rid)
-        # The worker may start this try at once, and a move would then waste its work. A move does its own subtraction.
-        self.lifecycle.queued_requests = max(0, self.lifecycle.queued_requests - 1)
+            self.lifecycle.waiting_for_capacity.discard(rid)
 
     @contextmanager
     def watching(self, rid: str, outputs: Callable[[], int], is_streamed: bool, rank: Any) -> Iterator[None]:
