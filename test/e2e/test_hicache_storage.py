@@ -47,7 +47,7 @@ def test_stored_kv_is_reused_only_with_identical_weights(
         assert cached == 0 and other != first
         epoch = server.group(0)["epoch"]
         server.kill(0)  # the restarted rank loads the same weights by another method
-        server.wait(lambda s: s["groups"][0]["epoch"] > epoch and s["groups"][0]["state"] == "ready", "the next", 60)
+        server.wait(lambda s: s["groups"][0]["epoch"] > epoch and s["groups"][0]["state"] == "ready", "the next")
         again, cached = answer(server)
         assert again == other and cached >= PROMPT // 2
         update(server, models / "llama-f32")

@@ -88,7 +88,7 @@ def test_a_rolling_update_survives_a_group_crash_at_any_stage(
         roll(server, where[version], version)
         wait_for_stage(server, STAGES[round])
         os.kill(before, signal.SIGKILL)
-        server.wait(lambda s: s["weights"] is None and all(g["state"] == "ready" for g in s["groups"]), "return", 90)
+        server.wait(lambda s: s["weights"] is None and all(g["state"] == "ready" for g in s["groups"]), "return")
         (served,) = {group["weight_version"] for group in server.status()["groups"]}
         with ThreadPoolExecutor(len(cases)) as pool:
             again = [answer.token_ids for answer in pool.map(lambda case: case.run(server.url), cases * 2)]

@@ -38,7 +38,7 @@ def test_running_requests_recompute_one_token_after_a_rank_crash(server: Server)
 def test_the_warm_standby_shares_the_weights(server: Server) -> None:
     cases = [request(tokens(length, length), 200) for length in (40, 900)]
     expected = run_all(server, cases)
-    server.wait(lambda s: s["groups"][0]["next_epoch"] == "ready", "the next epoch", 60)
+    server.wait(lambda s: s["groups"][0]["next_epoch"] == "ready", "the next epoch")
     status = server.group(0)["pids"]
     supervisor = psutil.Process(status["supervisor"])
     waiting = {child.pid for child in supervisor.children()} - set(status["ranks"])
@@ -65,7 +65,7 @@ def test_without_persistent_kv_the_warm_standby_has_its_own_pool(models: Path, t
         expected = run_all(server, cases)
         sizes = [pool_size(server)]
         for _ in range(2):
-            server.wait(lambda s: s["groups"][0]["next_epoch"] == "ready", "the next epoch", 60)
+            server.wait(lambda s: s["groups"][0]["next_epoch"] == "ready", "the next epoch")
             answers = run_through_a_kill(server, cases)
             sizes.append(pool_size(server))
             assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None, None]
@@ -140,7 +140,7 @@ def test_an_operator_restart_discards_persistent_kv(server: Server) -> None:
     case.run(server.url)
     epoch = server.group(0)["epoch"]
     assert httpx.post(f"{server.url}/kevlar/groups/0/restart").status_code == 202
-    server.wait(lambda s: s["groups"][0]["epoch"] > epoch and s["groups"][0]["state"] == "ready", "the next epoch", 60)
+    server.wait(lambda s: s["groups"][0]["epoch"] > epoch and s["groups"][0]["state"] == "ready", "the next epoch")
     assert case.run(server.url).cached == 0
 
 

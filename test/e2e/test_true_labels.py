@@ -184,7 +184,7 @@ def test_an_update_that_fails_while_the_frontend_crashes_is_not_made(launch, tmp
         with file.open("r+b", buffering=0):  # unlike "wb", this waits for no reader
             file.unlink()
             file.write_bytes(b"no checkpoint")
-        server.wait(lambda s: sorted(group["epoch"] for group in s["groups"]) == [1, 2], "one restart", 120)
+        server.wait(lambda s: sorted(group["epoch"] for group in s["groups"]) == [1, 2], "one restart")
         server.wait_ready()
         assert sample_each_replica(server) == [at_launch] * 2 and reported_labels(server) == {"default"}
 

@@ -44,7 +44,7 @@ def test_the_warm_standby_takes_over(models: Path, other_weights: Path, tmp_path
         found = "Persisted the updated weights"
         server.wait(lambda _: found in server.log.read_text(), "the changed weights", 60)
         for _ in range(3):
-            server.wait(lambda s: s["groups"][0]["next_epoch"] == "ready", "the next epoch", 200)
+            server.wait(lambda s: s["groups"][0]["next_epoch"] == "ready", "the next epoch")
             answers = run_through_a_kill(server, cases)
             assert [one.difference(other) for one, other in zip(expected, answers, strict=True)] == [None, None]
             assert max(answer.recomputed for answer in answers) <= 2

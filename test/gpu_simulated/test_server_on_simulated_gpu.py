@@ -33,7 +33,7 @@ FLAGS += ["--dtype", "bfloat16", "--disable-cuda-graph", "--max-total-tokens", "
 
 def waiting(server: Server) -> set[int]:
     """The processes of the warm standby, once it is ready."""
-    server.wait(lambda s: s["groups"][0]["next_epoch"] == "ready", "the next epoch", 120)
+    server.wait(lambda s: s["groups"][0]["next_epoch"] == "ready", "the next epoch")
     pids = server.group(0)["pids"]
     return {child.pid for child in psutil.Process(pids["supervisor"]).children()} - set(pids["ranks"])
 

@@ -21,7 +21,7 @@ def kill(server: Server, process: str = "rank", sig: int = signal.SIGKILL) -> No
     """Kill a process of the group, and wait until the group serves again."""
     epoch = server.group(0)["epoch"]
     server.kill(0, process, sig)
-    server.wait(lambda s: s["groups"][0]["epoch"] > epoch and s["groups"][0]["state"] == "ready", "the next epoch", 60)
+    server.wait(lambda s: s["groups"][0]["epoch"] > epoch and s["groups"][0]["state"] == "ready", "the next epoch")
 
 
 def run_through_a_kill(server: Server, cases: list[Case], sig: int = signal.SIGKILL) -> list[Answer]:
