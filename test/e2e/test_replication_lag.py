@@ -42,3 +42,15 @@ def test_a_kill_recomputes_32_tokens_at_most_unless_the_sender_is_late(models, t
         assert max(answer.recomputed for answer in late) > RECOMPUTED
         assert_same(in_time, late)
         print("recomputed tokens:", [[answer.recomputed for answer in each] for each in (in_time, late)])
+
+
+@pytest.mark.slow
+def test_a_failover_counts_recomputed_tokens_although_outputs_overtake_their_report(models, tmp_path) -> None:
+    env = {pacing.VARIABLE: "slowdown=2,load_s=0.1", warm.BROKEN: "late_start_reports"}
+    with Server(models / "llama-f32", tmp_path / "log", "--keep-kv", "off", env=env) as server:
+        wait_linked(server)
+        streams = start_on(server, 0, CASES, 24)
+        server.kill(0)
+        recomputed = [answer.recomputed for answer in streams.answers()]
+        (failover,) = server.status()["failovers"]
+        assert failover["recomputed_tokens"] == sum(recomputed) >= len(CASES)

@@ -87,11 +87,12 @@ class OutputProcessor:
         if report.weight_version is not None:
             self._journal.note_version(request.entry, report.weight_version, report.first_token)
         if not report.is_repeated:
-            request.recomputed_now = report.recomputed_tokens
+            uncounted = max(0, report.recomputed_tokens - request.recomputed_now)  # two reports have the same count
+            request.recomputed_now += uncounted
             request.begun_at = clock.monotonic()
             is_handed_off = request.cause is Cause.HANDOFF
-            self._journal.mark_started(request.entry, 0 if is_handed_off else report.recomputed_tokens)
-            self._events.recomputed(request.entry.rid, report.recomputed_tokens)
+            self._journal.mark_started(request.entry, 0 if is_handed_off else uncounted)
+            self._events.recomputed(request.entry.rid, request.recomputed_now)
         if request.is_lent:
             self._on_lent(report, {0: request})
 

@@ -45,6 +45,7 @@ def _manager_class(incarnation: Incarnation, make_router: MakeOutputRouter | Non
     """A detokenizer that writes a heartbeat when it begins to work on a batch, and while it waits for the next one."""
     from sglang.srt.managers.io_struct import BaseBatchReq
 
+    from sglang_kevlar.worker.messages import StartedReqOutput
     from sglang_kevlar.worker.streamed_text import TextDetokenizer
 
     heartbeat = incarnation.heartbeat
@@ -59,7 +60,7 @@ def _manager_class(incarnation: Incarnation, make_router: MakeOutputRouter | Non
 
             def watched(message: Any) -> Any:
                 heartbeat.detokenize(len(message.rids or ()) if isinstance(message, BaseBatchReq) else 0)
-                output = dispatch(message)
+                output = message if isinstance(message, StartedReqOutput) else dispatch(message)
                 if output is None or route is None:
                     return output
                 route(output)

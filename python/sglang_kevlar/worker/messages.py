@@ -61,11 +61,15 @@ class StartedReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
 
     Until then the request is only queued, and is not a suspect if the group crashes. The report is repeated when the
     weight version changes under the request.
+
+    The report goes straight to the frontend, to arrive before a crash. Outputs go through the detokenizer, and may
+    overtake it. The frontend needs ``recomputed_tokens`` with the first output, so a second report with only that count
+    goes through the detokenizer too.
     """
 
     #: how many tokens of prompt and delivered output are recomputed; 0 for a new request
     recomputed_tokens: int
-    #: of the output tokens from index ``first_token`` on; None from an external worker
+    #: of the output tokens from index ``first_token`` on; None from an external worker, and in a second report
     weight_version: str | None = None
     first_token: int = 0
     is_repeated: bool = False

@@ -920,6 +920,9 @@ class KevlarScheduler(_Base):
                 context = req.__dict__.pop("kevlar_resumed_context", None)
                 recomputed = 0 if context is None else context - kv_api.cached_prefix(req)
                 self._send_started(req, recomputed, is_repeated=False)
+                if recomputed:
+                    count = StartedReqOutput(rid=req.rid, recomputed_tokens=recomputed)
+                    self.ipc_channels.send_to_detokenizer.send_output(count, req)
                 for connector in self._connectors:
                     connector.on_request_started(req)
 

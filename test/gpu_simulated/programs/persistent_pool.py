@@ -75,7 +75,7 @@ class PipedOutputs(Answers):
         os.write(self._pipe, json.dumps(what).encode() + b"\n")
 
     def send_output(self, output: Any, *rest: Any) -> None:
-        if isinstance(output, StartedReqOutput):
+        if isinstance(output, StartedReqOutput) and output.weight_version is not None:  # not the second report
             self.say("started", output.rid, output.recomputed_tokens)
         for rid, tokens in rows_of(output):
             self.say("tokens", rid, list(tokens))

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -342,6 +343,23 @@ def _quantize_linear_layers(
 
     forward, noise, is_in_effect, generator = ModelRunner.forward, None, False, torch.Generator().manual_seed(0)
     ModelRunner.forward = forward_quantized
+
+
+def late_start_reports() -> None:
+    """The direct report of a request's start reaches the frontend only after the request's first tokens."""
+    send, process = KevlarScheduler._send_started, KevlarScheduler.process_batch_result
+    held: dict[str, tuple[Callable[[], None], int]] = {}
+
+    def hold(self: KevlarScheduler, req: Any, *args: Any, **kwargs: Any) -> None:
+        held[req.rid] = partial(send, self, req, *args, **kwargs), len(req.output_ids) + 20
+
+    def process_and_send(self: KevlarScheduler, batch: Any, result: Any) -> None:
+        process(self, batch, result)
+        for req in batch.reqs:
+            if req.rid in held and (req.finished() or len(req.output_ids) >= held[req.rid][1]):
+                held.pop(req.rid)[0]()
+
+    KevlarScheduler._send_started, KevlarScheduler.process_batch_result = hold, process_and_send
 
 
 def small_promotion_rounds() -> None:

@@ -107,7 +107,8 @@ class ResumeEngine(Engine):
         )
 
     def _on_started(self, report: StartedReqOutput) -> None:
-        if report.recomputed_tokens:  # 0 is a request that was not resumed
+        is_second_report = report.weight_version is None
+        if report.recomputed_tokens and not is_second_report:  # 0 is a request that was not resumed
             self.recomputed.append(report.recomputed_tokens)
 
     def shutdown(self) -> None:

@@ -111,6 +111,28 @@ def test_requests_of_a_lost_group_resume_after_their_last_token():
     play(script)
 
 
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_two_reports_of_one_start_count_once(is_overtaken):
+    async def script(w: World) -> None:
+        await w.ready(0, 1)
+        w.submit("a")
+        group = w.attempt().group
+        await w.output(group, (w.wire(), [5, 6], "xy", None))
+        w.lose(group)
+        await asyncio.sleep(0.01)
+        report = StartedReqOutput(rid=w.wire(), recomputed_tokens=5)
+        for _ in range(1 if is_overtaken else 2):
+            w.actor.groups.channels[1 - group].put(report)
+        await w.output(1 - group, (w.wire(), [7], "xyz", None))
+        if is_overtaken:
+            w.actor.groups.channels[1 - group].put(report)
+        await asyncio.sleep(0.01)
+        assert w.actor.journal.get("a").recomputed_tokens == 5
+        assert [record["recomputed_tokens"] for record in w.actor.events.history()] == [5]
+
+    play(script)
+
+
 def test_tokens_count_as_recomputed_if_their_group_is_lost_before_the_next_token():
     async def script(w: World) -> None:
         await w.ready(0, 1)
