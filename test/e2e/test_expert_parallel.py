@@ -10,7 +10,7 @@ from kevlar_testing.e2e.cases import LONG_PROMPT, answered, check, native
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import through_a_kill
 
-pytestmark = pytest.mark.gate
+pytestmark = pytest.mark.slow
 
 GREEDY = [
     native("greedy", sampling={"max_new_tokens": 100}),

@@ -24,7 +24,7 @@ from kevlar_testing.net.hosts import Hosts, unavailable
 from kevlar_testing.ports import free_port
 from kevlar_testing.waiting import eventually, gone
 
-pytestmark = [pytest.mark.gate, pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(reason := unavailable()), reason=str(reason))]
 
 FRONT, NODES = "front", ("n0", "n1")
 TIMEOUT_S = 90.0
@@ -114,7 +114,6 @@ def test_requests_resume_when_a_rank_on_the_second_host_is_killed(world: World, 
     assert [failover["redirected"] for failover in world.server.status()["failovers"]] == [len(CASES)]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("process", ["rank0", "supervisor"])
 def test_requests_resume_when_processes_of_the_first_host_are_killed(
@@ -125,7 +124,6 @@ def test_requests_resume_when_processes_of_the_first_host_are_killed(
     assert world.group()["epoch"] > before
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_requests_resume_when_the_supervisor_of_the_second_host_is_killed(world: World, baseline: list[Any]) -> None:
     old = world.process_of(1, "g0.rank1")
@@ -133,14 +131,12 @@ def test_requests_resume_when_the_supervisor_of_the_second_host_is_killed(world:
     assert world.process_of(1, "g0.rank1") != old
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_requests_resume_when_a_rank_on_the_second_host_is_stopped(world: World, baseline: list[Any]) -> None:
     assert world.answers_while(lambda: os.kill(world.process_of(1, "g0.rank1"), signal.SIGSTOP)) == baseline
     assert "rank1 stopped" in world.server.status()["failovers"][-1]["cause"]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_debugger_on_either_host_gets_no_rank_killed(world: World, baseline: list[Any], rank: int) -> None:
@@ -155,7 +151,6 @@ def test_a_debugger_on_either_host_gets_no_rank_killed(world: World, baseline: l
     assert world.group()["epoch"] == before and len(world.server.status()["failovers"]) == count
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_the_group_recovers_after_the_second_host_is_partitioned(world: World, baseline: list[Any]) -> None:
     before, count = world.group()["epoch"], len(world.server.status()["failovers"])
@@ -177,7 +172,6 @@ def test_the_group_recovers_after_the_second_host_is_partitioned(world: World, b
     assert "node 1" in failover["cause"], failover
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_the_second_node_finishes_its_requests_before_a_planned_restart(world: World, baseline: list[Any]) -> None:
     world.wait_up()
@@ -193,7 +187,6 @@ def test_the_second_node_finishes_its_requests_before_a_planned_restart(world: W
     assert world.answers() == baseline
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_incompatible_nodes_are_refused_with_the_mismatch_named(world: World) -> None:
     epoch = world.group()["epoch"]
@@ -210,7 +203,6 @@ def test_incompatible_nodes_are_refused_with_the_mismatch_named(world: World) ->
     assert world.group()["epoch"] == epoch and world.group()["state"] == "ready"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_pipeline_parallelism_works_across_two_hosts(models: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     with Hosts(FRONT, *NODES) as hosts:
@@ -223,7 +215,6 @@ def test_pipeline_parallelism_works_across_two_hosts(models: Path, tmp_path_fact
             world.stop()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("lost", ["one", "two"])
 def test_kv_is_replicated_between_single_node_and_multi_node_groups(

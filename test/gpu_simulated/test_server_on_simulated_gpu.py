@@ -105,6 +105,7 @@ def test_with_default_flags_a_lone_replica_resumes_from_its_store(models: Path, 
         assert answer.recomputed <= RECOMPUTED and len(server.status()["failovers"]) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_warm_standby_is_promoted_only_if_the_gpu_memory_is_valid(
     models: Path, other_weights: Path, tmp_path: Path

@@ -228,7 +228,7 @@ def test_a_drain_for_growing_back_has_a_time_limit_and_ends_if_the_other_replica
     assert world.run(150) == ["TP2", "TP2"] and not world.pool.drains
 
 
-@pytest.mark.parametrize("pause_s", [1, 100])
+@pytest.mark.parametrize("pause_s", [1, pytest.param(100, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("ranks", "replicas", "lost"), [(2, 2, (1, 2)), (2, 2, (0, 1, 2)), (4, 2, (0, 1, 4, 5)), (2, 3, (0, 2, 4))]
 )

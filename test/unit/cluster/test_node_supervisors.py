@@ -223,7 +223,7 @@ def test_second_node_detects_its_stopped_rank(both: Group) -> None:
     both.report("ready")
 
 
-@pytest.mark.parametrize("traced", [0, 1])
+@pytest.mark.parametrize("traced", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_ranks_of_the_second_node_wait_for_a_rank_paused_by_a_debugger(group: Group, traced: int) -> None:
     group.start(0)
     second = group.start(1, [member_behaviors.wait_for_file, "go"])
