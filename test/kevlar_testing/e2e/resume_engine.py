@@ -66,7 +66,14 @@ def run_detokenizer(*args: Any, **kwargs: Any) -> None:
     """Entry of the detokenizer process, with the detokenizer class that worker groups use."""
     from sglang_kevlar.worker.streamed_text import TextDetokenizer
 
-    run_detokenizer_process(*args, TextDetokenizer, **kwargs)
+    class Detokenizer(TextDetokenizer):
+        def init_request_dispatcher(self) -> None:
+            super().init_request_dispatcher()
+            # `ResumeEngine.recomputed` needs only the first report of a start.
+            self._request_dispatcher += scheduler_api.TypeBasedDispatcher([(StartedReqOutput, lambda _: None)])
+
+    register_wire_types()
+    run_detokenizer_process(*args, Detokenizer, **kwargs)
 
 
 @dataclass
@@ -107,8 +114,7 @@ class ResumeEngine(Engine):
         )
 
     def _on_started(self, report: StartedReqOutput) -> None:
-        is_second_report = report.weight_version is None
-        if report.recomputed_tokens and not is_second_report:  # 0 is a request that was not resumed
+        if report.recomputed_tokens:  # 0 is a request that was not resumed
             self.recomputed.append(report.recomputed_tokens)
 
     def shutdown(self) -> None:

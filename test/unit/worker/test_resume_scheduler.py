@@ -101,8 +101,10 @@ def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
     made.batches = BatchRecorder(lambda record: None)
     made._pass_times, made.device, made.server_args = PassTimes(), "cpu", SimpleNamespace(nnodes=1)
     made.sent = []
+    made.sent_to_detokenizer = []
     made.ipc_channels = SimpleNamespace(
-        send_to_tokenizer=SimpleNamespace(send_output=lambda message, _: made.sent.append(message))
+        send_to_tokenizer=SimpleNamespace(send_output=lambda message, _: made.sent.append(message)),
+        send_to_detokenizer=SimpleNamespace(send_output=lambda message, _: made.sent_to_detokenizer.append(message)),
     )
     monkeypatch.setattr(
         Scheduler, "_add_request_to_queue", lambda self, req, is_retracted=False: enqueue(self.waiting_queue, req)
@@ -215,6 +217,7 @@ def test_a_request_is_reported_as_started_once_at_its_first_batch(scheduler: Any
     scheduler.run_batch(prefill)
     scheduler.run_batch(prefill)  # the next chunk
     assert [(report.rid, report.recomputed_tokens) for report in scheduler.sent] == [("a", 0), ("b", 18)]
+    assert [(report.rid, report.recomputed_tokens) for report in scheduler.sent_to_detokenizer] == [("b", 18)]
 
 
 def test_started_requests_are_reported_again_when_the_weight_version_changes(
