@@ -15,12 +15,15 @@ import httpx
 import pytest
 from safetensors.torch import load_file
 
+from kevlar_testing import warm
 from kevlar_testing.e2e.live_weights import post
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import kill
-from kevlar_testing.e2e.token_requests import tokens
+from kevlar_testing.e2e.streams import start_on
+from kevlar_testing.e2e.token_requests import request, tokens
 from kevlar_testing.model_edits import swap_tokens
 from kevlar_testing.waiting import eventually
+from sglang_cpu import pacing
 
 pytestmark = [pytest.mark.gate, pytest.mark.slow]
 
@@ -202,3 +205,23 @@ def test_other_weights_that_are_published_under_the_same_version_are_loaded(laun
         overwrite(version, launch)
         (folder / "latest").write_text("run-b/weight_v000007")
         eventually(lambda: sample(server) == Sample(at_launch.token_ids, "7"), 120)
+
+
+def test_tokens_keep_their_version_when_the_direct_report_of_their_start_is_lost(launch, checkpoint):
+    env = {pacing.VARIABLE: "slowdown=4,load_s=0.1", warm.BROKEN: "late_start_reports"}
+    with Server(launch, launch.with_name("log"), env=env) as server:
+        streams = start_on(server, 0, [request(tokens(20, 1), 60)], 24)
+        post(server, "/pause_generation", mode="retract")
+        server.kill(0)
+        update(server, checkpoint, "1")
+        (before_update,) = streams.token_counts()
+        post(server, "/continue_generation")
+        streams.wait(before_update + 2)
+        server.kill(server.serving_group())
+        (answer,) = streams.answers()
+        assert answer.redirects == 2
+        (last,) = streams.last_events()
+        assert last["meta_info"]["weight_versions"] == [
+            {"version": "default", "start": 0, "end": before_update},
+            {"version": "1", "start": before_update, "end": 60},
+        ]

@@ -62,6 +62,8 @@ class SglangRequest(InFlight):
         self.has_stop_strings = bool(message.sampling_params.stop_strs or message.sampling_params.stop_regex_strs)
         #: how many of the delivered tokens are reasoning, as of the last output that went through the endpoint
         self.reasoning_tokens = 0
+        #: whether the current group has reported that it runs the request
+        self.has_start_report = False
         #: how many tokens the current group recomputed
         self.recomputed_now = 0
         #: fields of ``meta_info`` that only the group knows
@@ -125,6 +127,7 @@ class SglangRequest(InFlight):
         resume = self.entry.resume_state()
         self._replayed = "" if resume is not None else None
         self.writer = None
+        self.has_start_report = False
         self.recomputed_now = 0
         message = copy.copy(self.message)
         message.rid = attempt.wire_rid

@@ -84,7 +84,9 @@ class OutputProcessor:
             self._clients.control_reply(channel.group, channel.epoch, message)
 
     def _on_started(self, request: SglangRequest, report: StartedReqOutput) -> None:
-        if report.weight_version is not None:
+        is_copy = request.has_start_report and not report.is_repeated  # the version may have changed since
+        request.has_start_report = True
+        if report.weight_version is not None and not is_copy:
             self._journal.note_version(request.entry, report.weight_version, report.first_token)
         if not report.is_repeated:
             uncounted = max(0, report.recomputed_tokens - request.recomputed_now)  # two reports have the same count

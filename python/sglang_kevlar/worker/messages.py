@@ -63,13 +63,13 @@ class StartedReqOutput(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     weight version changes under the request.
 
     The report goes straight to the frontend, to arrive before a crash. Outputs go through the detokenizer, and may
-    overtake it. The frontend needs ``recomputed_tokens`` with the first output, so a second report with only that count
-    goes through the detokenizer too.
+    overtake it. The frontend needs a resumed request's report before its first output, so a copy goes through the
+    detokenizer too.
     """
 
     #: how many tokens of prompt and delivered output are recomputed; 0 for a new request
     recomputed_tokens: int
-    #: of the output tokens from index ``first_token`` on; None from an external worker, and in a second report
+    #: of the output tokens from index ``first_token`` on; None from an external worker
     weight_version: str | None = None
     first_token: int = 0
     is_repeated: bool = False

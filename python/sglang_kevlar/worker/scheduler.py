@@ -919,10 +919,9 @@ class KevlarScheduler(_Base):
                 req.kevlar_started = True
                 context = req.__dict__.pop("kevlar_resumed_context", None)
                 recomputed = 0 if context is None else context - kv_api.cached_prefix(req)
-                self._send_started(req, recomputed, is_repeated=False)
-                if recomputed:
-                    count = StartedReqOutput(rid=req.rid, recomputed_tokens=recomputed)
-                    self.ipc_channels.send_to_detokenizer.send_output(count, req)
+                report = self._send_started(req, recomputed, is_repeated=False)
+                if context is not None:
+                    self.ipc_channels.send_to_detokenizer.send_output(report, req)
                 for connector in self._connectors:
                     connector.on_request_started(req)
 
@@ -932,7 +931,7 @@ class KevlarScheduler(_Base):
             if req is not None and "kevlar_started" in req.__dict__:
                 self._send_started(req, recomputed_tokens=0, is_repeated=True)
 
-    def _send_started(self, req: Req, recomputed_tokens: int, is_repeated: bool) -> None:
+    def _send_started(self, req: Req, recomputed_tokens: int, is_repeated: bool) -> StartedReqOutput:
         report = StartedReqOutput(
             rid=req.rid,
             recomputed_tokens=recomputed_tokens,
@@ -942,6 +941,7 @@ class KevlarScheduler(_Base):
             is_repeated=is_repeated,
         )
         self.ipc_channels.send_to_tokenizer.send_output(report, req)
+        return report
 
     def process_batch_result(self, batch: ScheduleBatch, result: Any) -> None:
         # SGLang waits for the forward pass only later. If another rank has crashed, the pass may have computed garbage,

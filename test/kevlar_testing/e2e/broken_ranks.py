@@ -347,11 +347,18 @@ def _quantize_linear_layers(
 
 def late_start_reports() -> None:
     """The direct report of a request's start reaches the frontend only after the request's first tokens."""
-    send, process = KevlarScheduler._send_started, KevlarScheduler.process_batch_result
+    report_started, process = KevlarScheduler._report_started, KevlarScheduler.process_batch_result
     held: dict[str, tuple[Callable[[], None], int]] = {}
 
-    def hold(self: KevlarScheduler, req: Any, *args: Any, **kwargs: Any) -> None:
-        held[req.rid] = partial(send, self, req, *args, **kwargs), len(req.output_ids) + 20
+    def report_late(self: KevlarScheduler, batch: Any) -> None:
+        sender = self.ipc_channels.send_to_tokenizer
+        send = sender.send_output
+
+        def hold(report: Any, req: Any) -> None:
+            held[req.rid] = partial(send, report, req), len(req.output_ids) + 20
+
+        with patch.object(sender, "send_output", hold):
+            report_started(self, batch)
 
     def process_and_send(self: KevlarScheduler, batch: Any, result: Any) -> None:
         process(self, batch, result)
@@ -359,7 +366,7 @@ def late_start_reports() -> None:
             if req.rid in held and (req.finished() or len(req.output_ids) >= held[req.rid][1]):
                 held.pop(req.rid)[0]()
 
-    KevlarScheduler._send_started, KevlarScheduler.process_batch_result = hold, process_and_send
+    KevlarScheduler._report_started, KevlarScheduler.process_batch_result = report_late, process_and_send
 
 
 def small_promotion_rounds() -> None:

@@ -62,6 +62,15 @@ def test_a_stream_resumes_with_the_versions_of_its_delivered_tokens(
     play(script)
 
 
+def test_a_late_copy_of_the_start_report_does_not_undo_an_update() -> None:
+    async def script(w: World) -> None:
+        await begin_and_update(w)
+        await report(w, "1", 0)
+        assert w.actor.journal.get("a").versions == ((0, "1"), (2, "2"))
+
+    play(script)
+
+
 def test_it_does_not_resume_on_a_group_that_has_found_other_files() -> None:
     async def script(w: World) -> None:
         await begin_and_update(w)

@@ -217,7 +217,7 @@ def test_a_request_is_reported_as_started_once_at_its_first_batch(scheduler: Any
     scheduler.run_batch(prefill)
     scheduler.run_batch(prefill)  # the next chunk
     assert [(report.rid, report.recomputed_tokens) for report in scheduler.sent] == [("a", 0), ("b", 18)]
-    assert [(report.rid, report.recomputed_tokens) for report in scheduler.sent_to_detokenizer] == [("b", 18)]
+    assert scheduler.sent_to_detokenizer == scheduler.sent[1:]
 
 
 def test_started_requests_are_reported_again_when_the_weight_version_changes(
