@@ -10,6 +10,7 @@ import json
 import math
 import os
 import random
+import shutil
 import signal
 import socket
 import subprocess
@@ -168,6 +169,30 @@ def test_weight_update_group_survives_rank_and_frontend_crashes(
 
     killed: list[int] = []
     with server:
+        samples = asyncio.run(train())
+        assert LogprobVerifier(server.url, checkpoints).check(samples)
+
+
+@pytest.mark.slow
+def test_a_trainer_that_starts_again_gets_the_weights_of_its_own_pulls(
+    models: Path, other_weights: Path, tmp_path: Path
+) -> None:
+    checkpoints = [models / "llama-f32", other_weights]
+
+    async def train() -> list[Sample]:
+        earlier = Miles(server.url, checkpoints, tmp_path, 0)
+        await earlier.step()
+        await earlier.step()
+        for folder in tmp_path.glob("weight_v*"):
+            shutil.rmtree(folder)
+        trainer = Miles(server.url, checkpoints, tmp_path, 0)
+        await trainer.step()
+        (sample,) = trainer.prompts(1)
+        await trainer.generate(sample)
+        assert [part.version for part in sample.parts] == ["1"]
+        return [sample]
+
+    with Server(checkpoints[0], tmp_path / "log", "--weight-version", "0", *FLAGS) as server:
         samples = asyncio.run(train())
         assert LogprobVerifier(server.url, checkpoints).check(samples)
 

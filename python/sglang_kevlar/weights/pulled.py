@@ -6,6 +6,9 @@ checkpoint is ``LOCAL/weight_v000007/``.
 The trainer then tells the groups to load LOCAL, and they load the newest version in it. Each version has its own
 directory, so a starting group never reads one that is being modified. slime (delta mode) and miles (``disk-delta``)
 publish in this format.
+
+A trainer that starts again uses its numbers again, while groups still serve its earlier weights. The versions of such a
+later run are ``LOCAL/weight_v000007.RUN/``, and count as newer than all versions of the runs before it.
 """
 
 from __future__ import annotations
@@ -18,17 +21,23 @@ import re
 import shutil
 import stat
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import zstandard
 
+from sglang_kevlar.config.weight_files import WeightFiles
+from sglang_kevlar.core.weights_name import may_be_same
+
 INDEX = "model.safetensors.index.json"
 #: the name of a version's folder
 VERSION = re.compile(r"weight_v(\d+)")
+_LOCAL_VERSION = re.compile(VERSION.pattern + r"(?:\.(\d+))?")
+#: the file in a local version with the id of the files that were published under its number
+_ORIGIN = ".origin"
 #: Applying a delta is memory-bound, and one thread cannot saturate the memory bandwidth.
 _THREADS = min(16, os.cpu_count() or 1)
 
@@ -37,19 +46,25 @@ class PullError(Exception):
     """A version cannot be built. The message says why."""
 
 
-def versions_in(folder: Path) -> dict[int, Path]:
+class _LocalVersion(NamedTuple):
+    run: int
+    number: int
+    path: Path
+
+
+def _versions_in(folder: Path) -> list[_LocalVersion]:
     if not folder.is_dir():
-        return {}
-    found = ((VERSION.fullmatch(path.name), path) for path in folder.iterdir() if path.is_dir())
-    return {int(match[1]): path for match, path in found if match}
+        return []
+    found = ((_LOCAL_VERSION.fullmatch(path.name), path) for path in folder.iterdir() if path.is_dir())
+    return [_LocalVersion(int(match[2] or 0), int(match[1]), path) for match, path in found if match]
 
 
 def newest(model_path: str) -> str:
-    """The newest version if ``model_path`` is a directory filled by `pull`; otherwise ``model_path`` itself."""
+    """The version pulled last if ``model_path`` is a directory filled by `pull`; otherwise ``model_path`` itself."""
     folder = Path(model_path)
-    if (folder / "config.json").exists() or not (versions := versions_in(folder)):
+    if (folder / "config.json").exists() or not (versions := _versions_in(folder)):
         return model_path
-    return str(versions[max(versions)])
+    return str(max(versions).path)
 
 
 def pull(source: Path, local: Path, base: Path, target: int, in_use: Collection[str]) -> None:
@@ -57,35 +72,56 @@ def pull(source: Path, local: Path, base: Path, target: int, in_use: Collection[
 
     Version 0 is ``base``. Raises PullError, OSError or ValueError, and then leaves no partial version behind.
     """
+
+    def published(number: int) -> Path:
+        return source / f"weight_v{number:06d}" if number else base
+
     local.mkdir(parents=True, exist_ok=True)
     with open(local / ".lock", "w", encoding="utf-8") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        existing = versions_in(local)
-        if target not in existing:
-            start = target
-            while start > 0 and start not in existing and is_delta(_published(source, start)):
-                start -= 1
-            seed = existing.get(start) or (_published(source, start) if start else base)
-            if not seed.is_dir():
-                raise PullError(f"the base checkpoint {seed} is not a directory on this host")
-            unfinished = local / f"{target}.unfinished"
-            shutil.rmtree(unfinished, ignore_errors=True)
-            try:
-                shutil.copytree(seed, unfinished, copy_function=shutil.copyfile)
-                for folder, _, _ in os.walk(unfinished):  # models are often read-only
-                    os.chmod(folder, os.stat(folder).st_mode | stat.S_IRWXU)
-                for version in range(start + 1, target + 1):
-                    _apply(_published(source, version), unfinished)
-                unfinished.rename(local / f"weight_v{target:06d}")
-            finally:
-                shutil.rmtree(unfinished, ignore_errors=True)
-        for version, path in versions_in(local).items():
-            if version != target and str(path) not in in_use:
-                shutil.rmtree(path, ignore_errors=True)
+        last = max(_versions_in(local), default=None)
+        run = 0 if last is None else last.run
+        if last is not None and (target < last.number or _is_published_again(last, published(last.number))):
+            run, last = run + 1, None
+        result = local / (f"weight_v{target:06d}.{run}" if run else f"weight_v{target:06d}")
+        if not result.is_dir():
+            _build(result, target, published, last)
+        for version in _versions_in(local):
+            if version.path != result and str(version.path) not in in_use:
+                shutil.rmtree(version.path, ignore_errors=True)
 
 
-def _published(source: Path, version: int) -> Path:
-    return source / f"weight_v{version:06d}"
+def _is_published_again(version: _LocalVersion, published: Path) -> bool:
+    """Whether other files have the version's number now. A trainer may delete a version once it is pulled."""
+    origin = version.path / _ORIGIN
+    return origin.exists() and not may_be_same(origin.read_text(encoding="utf-8"), _id_of(published))
+
+
+def _id_of(published: Path) -> str:
+    return WeightFiles(str(published)).identify() if published.is_dir() else ""
+
+
+def _build(result: Path, target: int, published: Callable[[int], Path], last: _LocalVersion | None) -> None:
+    """Copy the nearest full checkpoint, which may be ``last``, and apply the deltas that follow it."""
+    pulled = {} if last is None else {last.number: last.path}
+    start = target
+    while start > 0 and start not in pulled and is_delta(published(start)):
+        start -= 1
+    seed = pulled.get(start) or published(start)
+    if not seed.is_dir():
+        raise PullError(f"the base checkpoint {seed} is not a directory on this host")
+    unfinished = result.with_name(f"{target}.unfinished")
+    shutil.rmtree(unfinished, ignore_errors=True)
+    try:
+        shutil.copytree(seed, unfinished, copy_function=shutil.copyfile)
+        for folder, _, _ in os.walk(unfinished):  # models are often read-only
+            os.chmod(folder, os.stat(folder).st_mode | stat.S_IRWXU)
+        for number in range(start + 1, target + 1):
+            _apply(published(number), unfinished)
+        (unfinished / _ORIGIN).write_text(_id_of(published(target)), encoding="utf-8")
+        unfinished.rename(result)
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)
 
 
 def is_delta(checkpoint: Path) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -113,6 +114,40 @@ def test_version_in_use_is_not_modified(tmp_path: Path, versions: list[Tensors])
     assert (load_file(Path(used) / "model-1.safetensors")["a"] == versions[1]["a"]).all()
     pulled(tmp_path, 5, in_use=())
     assert not Path(used).exists()
+
+
+@pytest.mark.parametrize(
+    ("earlier", "targets"),
+    [(3, [0, 1, 2, 3]), (1, [0, 1]), (3, [2]), (2, [2]), (2, [3])],
+    ids=["from the base", "up to the version in use", "a lower version", "the same version", "a higher version"],
+)
+def test_a_trainer_that_starts_again_gets_none_of_its_earlier_weights(
+    tmp_path: Path, versions: list[Tensors], earlier: int, targets: list[int]
+) -> None:
+    pulled(tmp_path, earlier)
+    used = newest(str(tmp_path / "local"))
+    shutil.rmtree(tmp_path / "source")
+    again = [versions[0] | {"c": versions[0]["c"] + number} for number in range(4)]
+    for number in range(1, 4):
+        delta(tmp_path / "source" / f"weight_v{number:06d}", number, again[number - 1], again[number], "xor")
+    for target in targets:
+        np.testing.assert_equal(pulled(tmp_path, target, in_use=(used,)), again[target])
+    np.testing.assert_equal(load_file(Path(used) / "model-1.safetensors")["a"], versions[earlier]["a"])
+    pulled(tmp_path, 3)
+    assert len(list((tmp_path / "local").glob("weight_v*"))) == 1
+
+
+def test_deltas_continue_from_a_local_version_whose_source_is_deleted(tmp_path: Path, versions: list[Tensors]) -> None:
+    for target in (1, 2, 3):
+        pulled(tmp_path, target)
+        shutil.rmtree(tmp_path / "source" / f"weight_v{target:06d}")
+        np.testing.assert_equal(pulled(tmp_path, target), versions[target])
+
+
+def test_deltas_continue_from_a_local_version_without_an_origin(tmp_path: Path, versions: list[Tensors]) -> None:
+    whole(tmp_path / "local" / "weight_v000002", versions[2])
+    shutil.rmtree(tmp_path / "source" / "weight_v000001")
+    np.testing.assert_equal(pulled(tmp_path, 3), versions[3])
 
 
 def test_mismatching_delta_leaves_nothing_behind(tmp_path: Path, versions: list[Tensors]) -> None:
