@@ -8,6 +8,7 @@ codetiming, hydra-core, orjson, ray, tensordict, torchdata.
 from __future__ import annotations
 
 import asyncio
+import functools
 import importlib
 import importlib.abc
 import importlib.machinery
@@ -18,6 +19,7 @@ import sys
 import time
 import types
 import uuid
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock
@@ -60,6 +62,13 @@ def reward_of(asked: str, answer: str, asked_ids: list[int], answer_ids: list[in
     return float(len(answer_ids))
 
 
+class Arguments(types.SimpleNamespace):
+    """A trainer's parsed flags. miles also iterates over them."""
+
+    def __iter__(self) -> Iterator[tuple[str, Any]]:
+        return iter(vars(self).items())
+
+
 class OwnSlime(Trainer):
     name = "slime"
 
@@ -70,7 +79,7 @@ class OwnSlime(Trainer):
         self._own_sample = self._import("utils.types").Sample
         self._host, port = url.removeprefix("http://").split(":")
         self._port = int(port)
-        self._args = types.SimpleNamespace(
+        self._args = Arguments(
             hf_checkpoint=str(models[0]), sglang_server_concurrency=64, rollout_num_engines=1, sglang_dp_size=1,
             rollout_temperature=0, rollout_top_p=1.0, rollout_top_k=-1, rollout_max_response_len=LONGEST,
             rollout_stop=None, rollout_stop_token_ids=None, rollout_skip_special_tokens=False, rollout_seed=1,
@@ -79,7 +88,8 @@ class OwnSlime(Trainer):
             dynamic_sampling_filter_path=None, custom_generate_function_path=None, rollout_sample_filter_path=None,
             rollout_all_samples_process_path=None, custom_rm_path=f"{__name__}.reward", rm_type=None, ci_test=False,
             use_rollout_routing_replay=False, use_distributed_post=False, sglang_router_ip=self._host,
-            sglang_router_port=self._port, rollout_external=True,
+            sglang_router_port=self._port, rollout_external=True, rollout_data_transport="object-store",
+            rollout_health_check_timeout=60,
         )  # fmt: skip
         self._engine = self._connect()
         self._import("utils.http_utils").init_http_client(self._args)
@@ -148,29 +158,33 @@ class OwnMiles(OwnSlime):
 
     def _connect(self) -> Any:
         vars(self._args).update(
-            rollout_num_gpus=1, rollout_num_gpus_per_engine=1, num_gpus_per_node=8, eval_num_gpus=0, colocate=False,
-            debug_rollout_only=True, seed=1, offload_rollout=False, sglang_pp_size=1, sglang_ep_size=1, fp16=False,
-            use_rollout_indexer_replay=False, env_report=None, chat_template_path=None, sglang_router_policy=None,
-            sglang_speculative_algorithm=None, use_miles_router=False, dumper_enable=False, dumper_inference=None,
-            update_weight_disk_dir=str(self._folder), update_weight_local_checkpoint_dir=str(self._folder / "local"),
+            inference_runtime_mut_state=types.SimpleNamespace(engine_count=1, eval_engine_count=0),
+            sglang=types.SimpleNamespace(common_value=lambda _: None, models=[]), sglang_model_routers=None,
+            use_rollout_indexer_replay=False, chat_template_path=None, dumper_enable=False, dumper_inference=None,
+            multimodal_token_space_processing=False, opd_log_prob_top_k=0, opd_top_k_strategy=None, use_opd=False,
+            rollout_top_logprobs_num=0, enable_sample_ownership_checker=False, use_sampling_support_replay=False,
+            lora_rank=0, lora_adapter_path=None, recompute_logprobs_via_prefill=False, reward_key=None,
+            router="miles", custom_agent_function_path=None, rollout_dataset_agent_functions=[],
         )  # fmt: skip
-        module = self._import("backends.sglang_utils.sglang_engine")
-        from sglang.srt.server_args import record_fields
-
-        module.dataclasses = types.SimpleNamespace(fields=record_fields)  # `ServerArgs` was a dataclass in its SGLang
-        engine = module.SGLangEngine(self._args, 0)
-        engine.init(f"{self._host}:{self._port}", self._port, None, host=self._host)
-        engine.pull_weights(target_version=0)
+        self._wait = self._import("utils.async_utils").run
+        discover = self._import("ray.rollout.external_engine_provider")._discover_external_engine
+        info = self._wait(discover(self.url, api_key=None, timeout_seconds=60))
+        assert info.num_gpus == 1  # of one replica
+        engine = self._import("backends.sglang_utils.sglang_api_client").SGLangApiClient(info.url)
+        self._local = str(self._folder / "local")
+        self._pull = functools.partial(
+            engine.pull_weights, local_checkpoint_dir=self._local, source_dir=str(self._folder), stream_id="0"
+        )
+        self._wait(self._pull(0))
         return engine
 
     def _update(self, folder: Path) -> None:
-        """As `UpdateWeightFromDiskDelta._reload_engines` does."""
-        self._engine.pull_weights(self.version)
-        self._engine.pause_generation(mode="retract")
-        self._engine.flush_cache()
-        local = self._args.update_weight_local_checkpoint_dir
-        self._engine.update_weights_from_disk(model_path=local, weight_version=str(self.version))
-        self._engine.continue_generation()
+        """As `_reload_engines` of the delta protocol does."""
+        self._wait(self._pull(self.version))
+        self._wait(self._engine.pause_generation(mode="retract"))
+        self._wait(self._engine.flush_cache())
+        self._wait(self._engine.update_weights_from_disk(model_path=self._local, weight_version=str(self.version)))
+        self._wait(self._engine.continue_generation())
 
 
 class OwnAreal(Trainer):

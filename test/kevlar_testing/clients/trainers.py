@@ -172,7 +172,7 @@ class Slime(Trainer):
 
 
 class Miles(Trainer):
-    """`--rollout-external`, `disk-delta`: samples continue across an update. Each request names its version."""
+    """External engines, `disk-delta`: samples continue across an update. Each request names its version."""
 
     async def step(self) -> None:
         wish = {"min_version": self.version}
