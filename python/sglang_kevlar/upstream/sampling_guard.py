@@ -150,14 +150,14 @@ def unmarked_tokens(result: Any) -> torch.Tensor | None:
     return getattr(result, "kevlar_unmarked", None)
 
 
-def relay(original: Callable[..., None], scheduler: Any, batch: Any, future_indices: Any, result: Any) -> None:
+def relay(original: Callable[..., None], scheduler: Any, batch: Any, rows: Any, result: Any) -> None:
     """The hook around ``Scheduler._relay_forward_payload``, which hands the tokens to the next forward pass.
 
     That pass can embed only tokens of the vocabulary, so the markers are hidden from it.
     """
     marked = result.next_token_ids
     result.next_token_ids = getattr(result, "kevlar_unmarked", marked)
-    original(scheduler, batch, future_indices, result)
+    original(scheduler, batch, rows, result)
     result.next_token_ids = marked
 
 

@@ -85,6 +85,24 @@ def measure_grammar(original: Callable[..., Any], grammar: Any, *args: Any, **op
         grammar.kevlar_took = grammar.__dict__.get("kevlar_took", 0.0) + time.thread_time() - began
 
 
+def measure_grammars(original: Callable[..., None], first: Any, entries: list[Any], vocab_mask: Any) -> None:
+    """The hook around ``XGrammarGrammar.fill_vocab_mask_batched``, which fills the masks of a large batch in threads.
+
+    That does not tell which grammar is slow. So a slow batch is filled again one by one, in the same step, because
+    every rank has to measure a token at which another rank may abort. It is filled that way until it is fast again.
+    """
+    slow_s = GRAMMAR_LIMIT.per_token_s / 10
+    if not vars(first).get("kevlar_leads_slow_batch"):
+        began = time.monotonic()
+        original(first, entries, vocab_mask)
+        if time.monotonic() - began <= slow_s:
+            return
+    began = time.thread_time()
+    for entry in entries:
+        entry.grammar.fill_vocab_mask(vocab_mask, entry.row)
+    first.kevlar_leads_slow_batch = time.thread_time() - began > slow_s
+
+
 def end_slow_grammar(_: Any, _processor: Any, req: Req, _tokens: Any) -> None:
     """The hook that runs after ``SchedulerBatchResultProcessor._accept_grammar_tokens``."""
     grammar = req.grammar

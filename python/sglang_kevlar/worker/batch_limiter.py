@@ -144,17 +144,17 @@ def _limited_adder(budget: _Budget, base: type) -> type:
         def add_chunked_req(self, req: Any, *args: Any, **options: Any) -> Any:
             if not self._needs_launch_chunk(req):
                 return super().add_chunked_req(req, *args, **options)
-            self.chunked_req_limit = None  # the scheduling policy has computed it from the limit
-            with self._launch_chunk():
-                return super().add_chunked_req(req, *args, **options)
+            with self._launch_chunk():  # the scheduling policy has planned this chunk from the limit
+                return scheduler_api.add_full_chunk(self, super().add_chunked_req, req, *args, **options)
 
         def add_one_req(self, req: Any, *args: Any, **options: Any) -> Any:
             if not self._needs_launch_chunk(req) or self._fits(req):
                 return super().add_one_req(req, *args, **options)
             if self.can_run_list:
-                return scheduler_api.AddReqResult.OTHER  # ends this batch, so that the prompt begins the next
+                return scheduler_api.END_OF_BATCH  # so that the prompt begins the next
             with self._launch_chunk():
                 result = super().add_one_req(req, *args, **options)
+            # Where the result is more than a verdict, SGLang checks the budget itself before the next request.
             return self.budget_state() if result is scheduler_api.AddReqResult.CONTINUE else result
 
         def _needs_launch_chunk(self, req: Any) -> bool:
@@ -184,7 +184,7 @@ def _fewer_requests(scheduler: Any, requests: int) -> Iterator[None]:
 
     scheduler.get_num_allocatable_reqs = get_num_allocatable_reqs
     if delayer is not None and requests < scheduler_api.admission_cap(scheduler):
-        scheduler.min_free_slots_delayer = _delayer_for(requests, scheduler.spec_algorithm.is_dflash_family())
+        scheduler.min_free_slots_delayer = _delayer_for(delayer, requests, scheduler.spec_algorithm.is_dflash_family())
     try:
         yield
     finally:
@@ -192,8 +192,12 @@ def _fewer_requests(scheduler: Any, requests: int) -> Iterator[None]:
         scheduler.min_free_slots_delayer = delayer
 
 
-def _delayer_for(requests: int, is_dflash_family: bool) -> Any:
-    """SGLang admits requests only when several slots are free, and how many depends on the number of slots."""
+@lru_cache(maxsize=8)
+def _delayer_for(_replaced: Any, requests: int, is_dflash_family: bool) -> Any:
+    """SGLang admits requests only when several slots are free, and how many depends on the number of slots.
+
+    A delayer may count the steps that it has waited, so it has to last as long as the one that it replaces.
+    """
     slots = resolve_min_free_slots(get_schedule().min_free_slots_delay, requests, is_dflash_family=is_dflash_family)
     is_reached_while_busy = slots is not None and slots < requests
     return MinFreeSlotsDelayer(min_free_slots=slots) if is_reached_while_busy else None

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 from sglang.srt.managers.scheduler_components.request_receiver import SchedulerRequestReceiver
 from sglang.srt.runtime_context import get_parallel
 
+from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.dp_attention import DpAttentionRouter
 
 
@@ -23,35 +24,45 @@ class Intake(Protocol):
     def rewrite_messages(self, messages: list[Any]) -> list[Any]: ...
 
 
-# In these classes `super()` without arguments does not work, because the decorator makes a second class with slots.
+class _Receiver(SchedulerRequestReceiver):  # type: ignore[misc]
+    intake: Intake
+
+    def __init__(self, original: SchedulerRequestReceiver, **more: Any) -> None:
+        """Takes the place of ``original``. ``more`` has the values of the subclass's own attributes."""
+        fields = {field.name: getattr(original, field.name) for field in dataclasses.fields(original)}
+        for name, value in (fields | scheduler_api.RECEIVER_OPTIONS | more).items():
+            object.__setattr__(self, name, value)  # the base class is frozen in some releases
 
 
-@dataclasses.dataclass(kw_only=True, slots=True, frozen=True)
-class RewritingReceiver(SchedulerRequestReceiver):  # type: ignore[misc]
+class RewritingReceiver(_Receiver):
     """Lets the first rank rewrite a step's messages before they are broadcast to all ranks."""
 
-    intake: Intake
-
-    def _pull_raw_reqs(self) -> list[Any] | None:
-        messages: list[Any] | None = SchedulerRequestReceiver._pull_raw_reqs(self)
+    def _pull_raw_reqs(self) -> Any:
+        pulled = SchedulerRequestReceiver._pull_raw_reqs(self)
+        messages = pulled[0] if scheduler_api.PULLS_HEADER else pulled
         # Only the first pipeline stage rewrites messages. The later stages get the result.
         if messages is None or (not messages and self.intake.is_quiet) or get_parallel().pp_rank > 0:
-            return messages
-        return self.intake.rewrite_messages(messages + self.intake.own_messages())
+            return pulled
+        messages[:] = self.intake.rewrite_messages(messages + self.intake.own_messages())
+        return pulled
 
 
-@dataclasses.dataclass(kw_only=True, slots=True, frozen=True)
-class DpAttentionReceiver(SchedulerRequestReceiver):  # type: ignore[misc]
+class DpAttentionReceiver(_Receiver):
     """Lets the first rank of each DP rank rewrite its messages, in every step: it may be idle while others are not."""
 
-    intake: Intake
     router: DpAttentionRouter
 
-    def _pull_raw_reqs(self) -> list[Any] | None:
-        messages: list[Any] | None = SchedulerRequestReceiver._pull_raw_reqs(self)
-        return messages if messages is None or get_parallel().pp_rank > 0 else messages + self.intake.own_messages()
+    def _pull_raw_reqs(self) -> Any:
+        pulled = SchedulerRequestReceiver._pull_raw_reqs(self)
+        messages = pulled[0] if scheduler_api.PULLS_HEADER else pulled
+        if messages is not None and get_parallel().pp_rank == 0:
+            messages += self.intake.own_messages()
+        return pulled
 
-    def _broadcast_reqs_across_ranks(self, recv_reqs: list[Any] | None, local_reqs: list[Any] | None = None) -> Any:
+    def _broadcast_reqs_across_ranks(
+        self, recv_reqs: list[Any] | None, local_reqs: list[Any] | None = None, **frame: Any
+    ) -> Any:
         if get_parallel().pp_rank > 0:
-            return SchedulerRequestReceiver._broadcast_reqs_across_ranks(self, recv_reqs, local_reqs)
-        return self.router.broadcast(recv_reqs, local_reqs or [], self.intake.rewrite_messages)
+            return SchedulerRequestReceiver._broadcast_reqs_across_ranks(self, recv_reqs, local_reqs, **frame)
+        ours = self.router.broadcast(recv_reqs, local_reqs or [], self.intake.rewrite_messages)
+        return scheduler_api.broadcast_in_dp_rank(self, ours, **frame)

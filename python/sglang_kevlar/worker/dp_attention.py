@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
-from sglang.srt.distributed.communication_op import attn_cp_tp_broadcast_pyobj
 from sglang.srt.managers.load_snapshot import ShmLoadSnapshotReader, shm_path_for
 from sglang.srt.runtime_context import get_parallel
 from sglang.srt.utils import broadcast_pyobj
@@ -52,9 +51,10 @@ class DpAttentionRouter:
     def broadcast(
         self, messages: list[Any] | None, local: list[Any], rewrite: Callable[[list[Any]], list[Any]]
     ) -> list[Any]:
-        """This rank's messages for the step. ``messages`` are those that the first rank has received for all.
+        """This DP rank's messages for the step. ``messages`` are those that the first rank has received for all.
 
-        The first rank of each DP rank adds its ``local`` messages, and may change the others with ``rewrite``.
+        The first rank of each DP rank adds its ``local`` messages, and may change the others with ``rewrite``. So
+        the caller has to broadcast that rank's result within the DP rank.
         """
         parallel = get_parallel()
         group = parallel.tp_group
@@ -71,7 +71,7 @@ class DpAttentionRouter:
         ours = [message for dp_rank, message in routed if dp_rank is None or dp_rank == parallel.attn_dp_rank]
         if parallel.attn_tp_rank == 0 and parallel.attn_cp_rank == 0:
             ours = rewrite(ours) + local
-        return attn_cp_tp_broadcast_pyobj(ours)
+        return ours
 
     def on_idle(self, has_work: bool, would_sleep: bool) -> bool:
         """Whether this rank must stay awake. While the first rank sleeps, all others wait for its broadcast."""

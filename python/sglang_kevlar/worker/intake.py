@@ -195,12 +195,13 @@ def guard_profiler(
     trace there, which can take minutes, so it runs in ``outside_pass``.
     """
     make_profiler()
-    dispatch, before_batch = scheduler.profiler_manager._profile, scheduler.profiler_manager._profile_batch_predicate
+    profiler = scheduler.profiler_manager
+    dispatch, before_batch = profiler._profile, profiler._profile_batch_predicate
 
     def checked(request: ProfileReq) -> Any:
         if request.profile_by_stage and not request.num_steps:
             raise ValueError("profile_by_stage needs num_steps")
-        scheduler.profiler_manager._profile_batch_predicate = guarded  # until now it had nothing to do
+        profiler._profile_batch_predicate = guarded  # until now it had nothing to do
         return dispatch(request)
 
     def guarded(batch: Any) -> None:
@@ -209,7 +210,10 @@ def guard_profiler(
                 before_batch(batch)
         except Exception:
             logger.exception("Profiling failed; the profile is stopped.")
-            # The old profiler may be in the middle of a profile, so the next one starts with a new profiler.
-            guard_profiler(scheduler, make_profiler, outside_pass)
+            # The profiler may be in the middle of a profile, so it gets the state of a new one. The object stays,
+            # because DP attention holds its methods.
+            make_profiler()
+            profiler.__dict__ = vars(scheduler.profiler_manager) | {"_profile": checked}
+            scheduler.profiler_manager = profiler
 
-    scheduler.profiler_manager._profile = checked
+    profiler._profile = checked

@@ -8,6 +8,7 @@ from weakref import WeakSet
 
 from sglang_kevlar.core.queue_report import MAX_RESERVED_TOKENS, RankReport
 from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.messages import QueueReportOutput, is_probe, of_clients
 
 #: between two reports of a busy scheduler
@@ -63,7 +64,7 @@ class QueueReporter:
             used_tokens, _ = scheduler.pool_stats_observer.get_pool_stats().get_kv_token_stats()
             rank = rank._replace(
                 free_tokens=int(scheduler.max_total_num_tokens - used_tokens),
-                new_token_ratio=float(scheduler.new_token_ratio_tracker.current),
+                new_token_ratio=scheduler_api.new_token_ratio(scheduler),
                 is_prefilling=scheduler.chunked_req is not None,
                 max_reserved_tokens=self._max_reserved,
             )

@@ -293,12 +293,12 @@ class KevlarScheduler(_Base):
         self._later_stage = parallel.pp_rank > 0
         self._dp_size = parallel.attn_dp_size
         if contract.holds("sampling-guard") and not self.is_reused:  # the model worker is wrapped already
-            mark_results(self.model_worker, scheduler_api.when_sampled)
+            mark_results(self.active_worker, scheduler_api.when_sampled)
         flags = {name: getattr(get_schedule(), name) for name in QUEUE_FLAG_NAMES}
         self._queue_rules = QueueRules.from_flags(flags, self._dp_size)
         if contract.holds("streams-first"):
             scheduler_api.before_queue_is_sorted(self, self._hide_outranked)
-        self._forced = self.output_streamer.forced = ForcedDecode(self.model_worker)
+        self._forced = self.output_streamer.forced = ForcedDecode(self.active_worker)
         guard_payloads(self.tp_worker, self.weight_updater.tp_cpu_group)
         record_only_while_profiling(GenerationBatchResult)
         compile_sampler(self.device, get_exec().kernel.sampling_backend)
@@ -343,13 +343,13 @@ class KevlarScheduler(_Base):
     def without_metrics(self) -> AbstractContextManager[None]:
         return nullcontext() if self._probe_metrics is None else self._probe_metrics.muted()
 
-    def init_ipc_channels(self, port_args: PortArgs) -> None:
+    def init_ipc_channels(self, port_args: PortArgs, *args: Any) -> None:
         self._port_args = port_args
         # Only the first rank receives messages. With DP attention, SGLang connects the first rank of each DP rank, and
         # these would take messages from each other. So the others get addresses to which nothing is sent.
         suffix = f".part{get_parallel().attn_dp_rank}" if get_parallel().attn_dp_rank else ""
         inputs = {field: getattr(port_args, field) + suffix for field in flags_api.SCHEDULER_INPUTS}
-        super().init_ipc_channels(dataclasses.replace(port_args, **inputs))
+        super().init_ipc_channels(dataclasses.replace(port_args, **inputs), *args)
         channels: Any = self.ipc_channels  # type: ignore[has-type]
         to_detokenizer = scheduler_api.ToDetokenizer(channels.send_to_detokenizer.socket)
         channels = dataclasses.replace(channels, send_to_detokenizer=to_detokenizer)
@@ -412,12 +412,11 @@ class KevlarScheduler(_Base):
     def init_request_receiver(self) -> None:
         super().init_request_receiver()
         original: Any = self.request_receiver  # type: ignore[has-type]
-        fields = {field.name: getattr(original, field.name) for field in dataclasses.fields(original)}
         if get_parallel().attn_dp_size > 1:
             self._dp_router = DpAttentionRouter(self._port_args.instance_id, self._stored_tokens)
-            self.request_receiver: Any = DpAttentionReceiver(**fields, intake=self, router=self._dp_router)
+            self.request_receiver: Any = DpAttentionReceiver(original, intake=self, router=self._dp_router)
         else:
-            self.request_receiver = RewritingReceiver(**fields, intake=self)
+            self.request_receiver = RewritingReceiver(original, intake=self)
 
     def get_output_streamer_class(self) -> type[SchedulerOutputStreamer]:
         return ForcedOutputStreamer
@@ -671,8 +670,9 @@ class KevlarScheduler(_Base):
         cannot finish its next step until then.
         """
         slot = next(slot for slot, batch in enumerate(self.running_mbs) if batch is self.running_batch)
-        in_flight = [self.mbs[(slot + ahead) % len(self.mbs)] for ahead in range(1, get_parallel().pp_size)]
-        sent = [batch for batch in in_flight if batch is not None and not _pp_can_skip_output_comm(batch)]
+        slots = [(slot + ahead) % len(self.mbs) for ahead in range(1, get_parallel().pp_size)]
+        with_output = [at for at in slots if self.mbs[at] is not None and not _pp_can_skip_output_comm(self.mbs[at])]
+        sent = [at for at in with_output if not scheduler_api.keeps_result_local(self, at)]
         # SGLang reads its inbox first, so tokens that an earlier step has received keep their order.
         outputs = [self._pp_recv_dict_from_prev_stage() for _ in sent]
         self._pp_tensor_dict_inbox["output"].extend(outputs)

@@ -264,8 +264,8 @@ class DrivenScheduler(KevlarScheduler):
         # Bypass the product's search for the poison request after an exception.
         super(KevlarScheduler, self).run_event_loop()
 
-    def init_ipc_channels(self, port_args: PortArgs) -> None:
-        super().init_ipc_channels(port_args)
+    def init_ipc_channels(self, port_args: PortArgs, *args: Any) -> None:
+        super().init_ipc_channels(port_args, *args)
         self.answers = self.new_answers()
         names = "send_to_tokenizer", "send_to_detokenizer"
         self.ipc_channels = replace(self.ipc_channels, **{name: Line(self.answers) for name in names})

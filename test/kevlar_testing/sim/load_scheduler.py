@@ -236,6 +236,7 @@ class Scheduler:
             max_total_num_tokens=self.engine.pool_tokens,
             pool_stats_observer=SimpleNamespace(get_pool_stats=lambda: pool),
             new_token_ratio_tracker=SimpleNamespace(current=self._ratio),
+            decode_token_estimator=SimpleNamespace(new_token_ratio=self._ratio),
             send_to_frontend=self.channel.put,
         )
         self._reporter.on_prefill(SimpleNamespace(reqs=admitted))

@@ -32,6 +32,14 @@ def load_plugins() -> None:
     plugins.load_plugins()
 
 
+def try_to_load_plugins() -> None:
+    """From 1.0.2 on, SGLang itself raises if a hook did not apply."""
+    try:
+        load_plugins()
+    except RuntimeError as error:
+        print("SGLang:", error)
+
+
 def import_plugin() -> None:
     import sglang.srt.plugins  # noqa: F401
 

@@ -31,10 +31,10 @@ def test_requests_with_different_disallowed_tokens_are_processed_separately() ->
 
 
 def test_a_failing_processor_masks_its_request_and_reports_the_error_once() -> None:
-    possible = run(DisallowedTokensLogitsProcessor(), [{"token_ids": [0]}, {}])
+    possible = run(DisallowedTokensLogitsProcessor(), [{"token_ids": [0]}, {"token_ids": [99]}])
     assert possible == [[False, True, True, True], [False] * 4]
     req: Any = SimpleNamespace(custom_logit_processor=NAME)
-    assert "KeyError" in (logit_processors.error_of(req) or "")
+    assert "IndexError" in (logit_processors.error_of(req) or "")
     assert logit_processors.error_of(req) is None
 
 

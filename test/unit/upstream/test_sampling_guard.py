@@ -66,7 +66,7 @@ def hooked(monkeypatch: pytest.MonkeyPatch) -> upstream.Sampler:
     torch.nn.Module.__init__(sampler)
     sampler.rl_on_policy_target = None
     sampler.enable_deterministic = True  # with torch's softmax
-    sampler.use_log_softmax_logprob = sampler.use_ascend_backend = False
+    sampler.use_log_softmax_logprob = sampler.use_ascend_backend = sampler.use_mlu_backend = False
     execution = SimpleNamespace(kernel=SimpleNamespace(sampling_backend="pytorch"))
     monkeypatch.setattr(upstream, "get_exec", lambda: execution)
     assert contract.holds("sampling-guard")  # the result is cached, and the replacement below would change it

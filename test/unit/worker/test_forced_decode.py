@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from kevlar_testing.release_lines import IS_0_5, only_on
+from kevlar_testing.release_lines import IS_0_5, IS_BEFORE_1_0_2, needs_1_0_2, only_on
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -107,7 +107,9 @@ def test_delivered_tokens_replace_sampled_ones_until_they_are_used_up(
         assert IS_0_5 or worker.counted == sampled  # SGLang 0.5 counts tokens in the next step
         other.output_ids.append(sampled[0])
         req.output_ids.append(sampled[1])
-        req.sampling_mask_rows.append(np.zeros(5, np.int32), np.zeros(1, np.float32))
+        mask = np.zeros(5, np.int32)
+        row = (mask, np.zeros(1, np.float32)) if IS_BEFORE_1_0_2 else (0.0, mask, np.zeros(5, np.float32))
+        req.sampling_mask_rows.append(*row)
         stream(forced, batch.reqs)
         forced.check(batch)
     assert list(other.output_ids) == [100, 101, 7, 7, 7, 7, 7]
@@ -115,6 +117,17 @@ def test_delivered_tokens_replace_sampled_ones_until_they_are_used_up(
     assert sent == [(3,), (4,), (5,), (6, 7), (7, 8)]
     assert len(req.sampling_mask_rows.view().lengths) == 2, "the masks are not those of the tokens that are sent"
     assert not forced.is_active and "forward" not in vars(worker.model_runner.sampler)
+
+
+@needs_1_0_2("earlier releases return sampling log-probabilities only with a mask")
+def test_sampling_logprobs_of_forced_tokens_are_dropped_without_a_mask_too(sent: list[tuple[int, ...]]) -> None:
+    forced = ForcedDecode(Worker(delayed=False))
+    req: Any = FakeReq(prompt=10, delivered=6)
+    req.return_sampling_mask, req.return_sampling_logprobs = False, True
+    forced.begin(req, keep=3)
+    req.sampling_mask_rows.append(0.0, np.zeros(0, np.int32), np.zeros(0, np.float32))
+    stream(forced, [req])
+    assert not sent and len(req.sampling_mask_rows.view().lengths) == 0
 
 
 def test_a_token_that_was_not_forced_fails_the_check() -> None:

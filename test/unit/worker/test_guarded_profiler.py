@@ -56,12 +56,14 @@ def test_a_profile_by_stage_without_num_steps_is_rejected(scheduler: Any) -> Non
 
 
 def test_a_failed_profile_is_stopped_and_another_one_can_start(scheduler: Any) -> None:
+    profiler = scheduler.profiler_manager
     for _ in range(2):
         assert start(scheduler, "not writable") == "started"
         for _ in range(3):
             scheduler.profiler_manager._profile_batch_predicate("a batch")
         # The first batch ended the profile, and the others had a new profiler.
         assert scheduler.profiler_manager.batches == 2
+    assert scheduler.profiler_manager is profiler, "DP attention would vote with the methods of another profiler"
     assert start(scheduler, "fine") == "started"
 
 

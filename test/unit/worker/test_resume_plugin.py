@@ -37,5 +37,5 @@ def test_hooks_are_not_applied_when_the_plugin_is_disabled() -> None:
 
 
 def test_a_hook_that_did_not_apply_is_named() -> None:
-    out = run("remove_hook_target", "load_plugins", "print_mismatch")
+    out = run("remove_hook_target", "try_to_load_plugins", "print_mismatch")
     assert "refused:" in out and "_relay_forward_payload" in out and "_accept_grammar_tokens" not in out

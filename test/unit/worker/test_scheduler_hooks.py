@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kevlar_testing.fakes.scheduler_fakes import idle_worker
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.worker.batch_limiter import BatchRecorder
 from sglang_kevlar.worker.pass_times import PassTimes
@@ -100,8 +101,10 @@ def test_a_step_without_a_message_has_an_intake_only_with_pending_work_or_after_
 
     def has_intake(*messages: Any) -> bool:
         calls.clear()
-        monkeypatch.setattr(channels.SchedulerRequestReceiver, "_pull_raw_reqs", lambda _: [*messages])
-        scheduler.process_input_requests(channels.RewritingReceiver._pull_raw_reqs(SimpleNamespace(intake=scheduler)))
+        frame = [*messages] if IS_BEFORE_1_0_2 else ([*messages], "header")
+        monkeypatch.setattr(channels.SchedulerRequestReceiver, "_pull_raw_reqs", lambda _: frame)
+        pulled = channels.RewritingReceiver._pull_raw_reqs(SimpleNamespace(intake=scheduler))
+        scheduler.process_input_requests(pulled if IS_BEFORE_1_0_2 else pulled[0])
         return calls == ["plugin.before_messages"]
 
     assert [has_intake(), has_intake()] == [True, False]

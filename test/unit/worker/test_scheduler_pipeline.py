@@ -10,7 +10,7 @@ import pytest
 
 from kevlar_testing.fakes.beats import Beats
 from kevlar_testing.fakes.scheduler_fakes import TextRequest, idle_worker
-from kevlar_testing.release_lines import IS_0_5
+from kevlar_testing.release_lines import IS_0_5, needs_1_0_2
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.worker.batch_limiter import BatchRecorder
 from sglang_kevlar.worker.pass_times import PassTimes
@@ -90,3 +90,17 @@ def test_messages_relayed_early_are_not_sent_to_the_next_stage_again(monkeypatch
     assert getattr(stage, name)(first, **options) == []
     assert getattr(stage, name)([], **options) == ["work"]
     assert len(sent) == 3
+
+
+@needs_1_0_2("earlier releases send the tokens of each last chunk to the first stage")
+def test_the_first_stage_does_not_wait_for_tokens_that_the_last_stage_keeps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scheduler, "get_parallel", lambda: SimpleNamespace(pp_size=3))
+    monkeypatch.setattr(scheduler, "_pp_can_skip_output_comm", lambda batch: False)
+    monkeypatch.setattr(Scheduler, "_pp_recv_dict_from_prev_stage", lambda self: "tokens")
+    stage: Any = KevlarScheduler.__new__(KevlarScheduler)
+    stage.running_mbs = stage.mbs = [decode(1) for _ in range(3)]
+    stage.running_batch = stage.mbs[0]
+    stage.mb_metadata = [SimpleNamespace(pd_local_result=is_local) for is_local in (False, True, False)]
+    stage._pp_tensor_dict_inbox = {"output": []}
+    stage._release_last_stage()
+    assert stage._pp_tensor_dict_inbox == {"output": ["tokens"]}

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from sglang.srt.distributed.communication_op import attn_cp_tp_broadcast_pyobj
 from sglang.srt.managers import scheduler
 from sglang.srt.managers.schedule_policy import AddReqResult, PrefillAdder
 from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
@@ -21,20 +22,27 @@ if TYPE_CHECKING:
     import torch
 
 __all__ = [
+    "END_OF_BATCH",
+    "PULLS_HEADER",
+    "RECEIVER_OPTIONS",
     "REPLICA_COUNT",
     "AddReqResult",
     "OutputStreamer",
     "Scheduler",
     "ToDetokenizer",
     "TypeBasedDispatcher",
+    "add_full_chunk",
     "admission_cap",
     "before_queue_is_sorted",
     "before_tokens_are_counted",
+    "broadcast_in_dp_rank",
     "find_leak",
     "forget_all_requests",
     "guard_sessions",
     "input_sockets",
     "is_paused",
+    "keeps_result_local",
+    "new_token_ratio",
     "overlaps",
     "prefill_adder",
     "set_queue",
@@ -42,6 +50,9 @@ __all__ = [
 ]
 
 REPLICA_COUNT = "dp_size" if IS_0_5_21 else "num_dp_ranks"
+END_OF_BATCH = AddReqResult.OTHER
+PULLS_HEADER = False
+RECEIVER_OPTIONS: dict[str, Any] = {}
 
 
 class ToDetokenizer(SenderWrapper):  # type: ignore[misc]
@@ -74,6 +85,10 @@ class Scheduler(scheduler.Scheduler):  # type: ignore[misc]
     #: messages of this step that the next stage has already
     _relayed: list[Any] | None = None
     wants_result_early = False
+
+    @property
+    def active_worker(self) -> Any:
+        return self.model_worker
 
     def is_disable_overlap_for_batch(self, batch: Any, *args: Any, **kwargs: Any) -> bool:
         if self.wants_result_early and len(self.result_queue):
@@ -133,6 +148,18 @@ def input_sockets(running: Any) -> list[Any]:
     return [running.ipc_channels.recv_from_tokenizer, running.ipc_channels.recv_from_rpc]
 
 
+def broadcast_in_dp_rank(receiver: Any, messages: list[Any]) -> Any:
+    return attn_cp_tp_broadcast_pyobj(messages)
+
+
+def keeps_result_local(running: Any, slot: int) -> bool:
+    return False
+
+
+def new_token_ratio(running: Any) -> float:
+    return float(running.new_token_ratio_tracker.current)
+
+
 def set_queue(queue: Any, reqs: Iterable[Any]) -> None:
     queue[:] = list(reqs)
 
@@ -183,6 +210,11 @@ def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor]
 
 def admission_cap(running: Any) -> int:
     return int(running.max_running_requests)
+
+
+def add_full_chunk(adder: Any, add: Callable[..., Any], req: Any, *args: Any, **options: Any) -> Any:
+    adder.chunked_req_limit = None
+    return add(req, *args, **options)
 
 
 @contextmanager

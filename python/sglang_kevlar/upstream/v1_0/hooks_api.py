@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from sglang_kevlar.upstream import contract, sampling_guard
+from sglang_kevlar.upstream import contract, sampling_guard, slow_requests
 from sglang_kevlar.upstream.hooks import AFTER, AROUND, RESULTS, SAMPLER, Hook, common_hooks
 from sglang_kevlar.upstream.logit_processors import GuardedProcessor
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
 
 _REQ = "sglang.srt.managers.req.Req"
 _PROCESSOR = "sglang.srt.sampling.custom_logit_processor.CustomLogitProcessor"
+_GRAMMAR = "sglang.srt.constrained.xgrammar_backend.XGrammarGrammar"
 _PENALTIES = "sglang.srt.sampling.penalties.PenaltyRows"
 _VERIFY_STEP = "sglang.srt.sampling.sampling_pipeline.VerifyStep"
 
 
 def hooks() -> list[Hook]:
     """All hooks, in the order in which they wrap their targets."""
+    masks = Hook(f"{_GRAMMAR}.fill_vocab_mask_batched", slow_requests.measure_grammars, AROUND, "slow-grammar-guard")
     return [
         Hook(f"{_PROCESSOR}.from_str", _guard_processor, AFTER, "logit-processor-guard"),
         Hook(f"{_PENALTIES}._build_logit_penalties", _allow_stop_tokens, AFTER, "sampling-guard"),
@@ -27,6 +30,7 @@ def hooks() -> list[Hook]:
         Hook(f"{RESULTS}._apply_prefill_grammar", _accept_first, AROUND, "sampling-guard"),
         Hook(f"{_REQ}.bind_multimodal_cache_namespace", _key_media_by_tokens, AROUND, "kv-reuse"),
         *common_hooks(),
+        *([] if is_1_0_1() else [masks]),
     ]
 
 

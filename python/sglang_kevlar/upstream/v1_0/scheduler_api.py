@@ -2,37 +2,47 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from sglang.srt.distributed.communication_op import attn_cp_tp_broadcast_pyobj
 from sglang.srt.managers import scheduler
 from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper as ToDetokenizer
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer as OutputStreamer
 from sglang.srt.managers.scheduler_components.prefill_admission import AddReqResult
-from sglang.srt.runtime_context import get_schedule, max_speculative_num_draft_tokens
+from sglang.srt.runtime_context import get_parallel, get_schedule, max_speculative_num_draft_tokens
 from sglang.srt.utils.common import TypeBasedDispatcher
 
 from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
 
 if TYPE_CHECKING:
     import torch
 
 __all__ = [
+    "END_OF_BATCH",
+    "PULLS_HEADER",
+    "RECEIVER_OPTIONS",
     "REPLICA_COUNT",
     "AddReqResult",
     "OutputStreamer",
     "Scheduler",
     "ToDetokenizer",
     "TypeBasedDispatcher",
+    "add_full_chunk",
     "admission_cap",
     "before_queue_is_sorted",
     "before_tokens_are_counted",
+    "broadcast_in_dp_rank",
     "find_leak",
     "forget_all_requests",
     "guard_sessions",
     "input_sockets",
     "is_paused",
+    "keeps_result_local",
+    "new_token_ratio",
     "overlaps",
     "prefill_adder",
     "set_queue",
@@ -43,6 +53,22 @@ __all__ = [
 REPLICA_COUNT = "num_dp_ranks"
 #: Faster than `super()` in each step. The module's attribute may be replaced by a subclass later.
 _Upstream = scheduler.Scheduler
+_IS_1_0_1 = is_1_0_1()
+
+#: what the ``PrefillAdder`` returns for a request that has to wait for the next batch
+END_OF_BATCH: Any = AddReqResult.OTHER
+#: whether the request receiver pulls a pair of messages and header, and not only the messages
+PULLS_HEADER = not _IS_1_0_1
+#: the attributes in which our request receivers differ from SGLang's
+RECEIVER_OPTIONS: dict[str, Any] = {}
+
+if not _IS_1_0_1:
+    from sglang.srt.managers.scheduler_components.prefill_admission import PrefillOutcome
+    from sglang.srt.managers.scheduler_components.request_frame import broadcast_req_frame, req_broadcast_groups
+
+    END_OF_BATCH = PrefillOutcome(admitted=False, scan_verdict=AddReqResult.OTHER)
+    # For a multimodal model, SGLang would use MessagePack between ranks, which cannot carry the ranks' own messages.
+    RECEIVER_OPTIONS = {"use_multimodal_ipc": False, "batch_wire": pickle}
 
 
 class Scheduler(_Upstream):  # type: ignore[misc, valid-type]
@@ -61,14 +87,27 @@ class Scheduler(_Upstream):  # type: ignore[misc, valid-type]
             return True
         return bool(_Upstream.should_process_last_batch_early(self, last_batch))
 
-    def maybe_init_draft_worker(self) -> None:
+    def maybe_init_spec_worker(self) -> None:
+        self._prepare_speculation()
+        super().maybe_init_spec_worker()
+
+    if _IS_1_0_1:
+
+        def maybe_init_draft_worker(self) -> None:
+            self._prepare_speculation()
+            super().maybe_init_draft_worker()
+
+        @property
+        def active_worker(self) -> Any:
+            return self.model_worker
+
+    def _prepare_speculation(self) -> None:
         if not self.spec_algorithm.is_none():
             self.step_tokens = max_speculative_num_draft_tokens() or 1
             if contract.holds("exact-speculation"):
                 from sglang_kevlar.upstream.v1_0 import verification
 
                 verification.install()
-        super().maybe_init_draft_worker()
 
     # --- pipeline parallelism
 
@@ -114,6 +153,27 @@ def is_paused(running: Any) -> bool:
 def input_sockets(running: Any) -> list[Any]:
     """The sockets at which the scheduler receives messages. Only the first rank has them; the others have None."""
     return [running.ipc_channels.recv_from_tokenizer]
+
+
+def broadcast_in_dp_rank(receiver: Any, messages: list[Any], header: Any = None) -> Any:
+    """Give all ranks of a DP rank the ``messages`` of its first rank, and the clock by which they sort their queues."""
+    if _IS_1_0_1:
+        return attn_cp_tp_broadcast_pyobj(messages)
+    groups = req_broadcast_groups(get_parallel())
+    messages, receiver.last_header = broadcast_req_frame(messages, header, groups=groups, codec=receiver.batch_wire)
+    return messages
+
+
+def keeps_result_local(running: Any, slot: int) -> bool:
+    """Whether the last stage of a prefill worker sends no tokens for the microbatch in flight in ``slot``."""
+    return not _IS_1_0_1 and bool(running.mb_metadata[slot].pd_local_result)
+
+
+def new_token_ratio(running: Any) -> float:
+    """The share of a running request's remaining output that admission reserves KV for."""
+    if _IS_1_0_1:
+        return float(running.new_token_ratio_tracker.current)
+    return float(running.decode_token_estimator.new_token_ratio)
 
 
 def set_queue(queue: Any, reqs: Iterable[Any]) -> None:
@@ -200,12 +260,29 @@ def admission_cap(running: Any) -> int:
     return int(running.get_admission_cap())
 
 
+def add_full_chunk(adder: Any, add: Callable[..., Any], req: Any, *args: Any, **options: Any) -> Any:
+    """Call ``add``, the adder's ``add_chunked_req``, without the share that the policy leaves to waiting requests."""
+    if _IS_1_0_1:
+        adder.chunked_req_limit = None
+        return add(req, *args, **options)
+    _planned_tokens, *alignment = args
+    return add(req, adder.chunk_budget(req), *alignment)
+
+
 @contextmanager
 def prefill_adder(running: Any, subclass: Callable[[type], type]) -> Iterator[None]:
     """Let the scheduler fill prefill batches with the class that ``subclass`` makes of its ``PrefillAdder``."""
-    adder = subclass(running.get_prefill_adder_class())
-    running.get_prefill_adder_class = lambda: adder
+    if _IS_1_0_1:
+        adder = subclass(running.get_prefill_adder_class())
+        running.get_prefill_adder_class = lambda: adder
+        try:
+            yield
+        finally:
+            del running.get_prefill_adder_class
+        return
+    original = scheduler.PrefillAdder
+    scheduler.PrefillAdder = subclass(original)
     try:
         yield
     finally:
-        del running.get_prefill_adder_class
+        scheduler.PrefillAdder = original

@@ -16,6 +16,10 @@ from sglang.srt.runtime_context import get_spec
 
 from sglang_kevlar.upstream import contract, sampling_guard
 from sglang_kevlar.upstream.draft_sampling import leave_only, on_accepted_paths, sample_behind_nodes
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
+
+#: copies a ``SamplingBatchInfo`` with other values
+_replace: Callable[..., Any] = dataclasses.replace if is_1_0_1() else msgspec.structs.replace
 
 
 def install() -> None:
@@ -49,7 +53,7 @@ def make_sample(original: Callable[..., Any]) -> Callable[..., Any]:
             facts = info.facts
             tokens = sample_behind_nodes(logits, info, drafts, info.sampling_seeds, facts.truncates, facts.need_min_p)
             logits = leave_only(tokens, torch.empty_like(logits))  # log-probabilities are read from the original
-            info = dataclasses.replace(info, facts=msgspec.structs.replace(facts, all_greedy=True))
+            info = _replace(info, facts=msgspec.structs.replace(facts, all_greedy=True))
         result = original(drafts, batch, logits_output, logits, info, **options)
         _, counts, accepted = result
         logits_output.kevlar_impossible = on_accepted_paths(no_token, accepted, counts)
