@@ -161,7 +161,7 @@ def _suppress_forced_output(req: Req) -> bool:
     delivered: array[int] | None = req.__dict__.get("kevlar_delivered")
     if delivered is None or len(req.output_ids) > len(delivered):
         return False
-    if req.return_sampling_mask or getattr(req, "return_sampling_logprobs", False):
+    if req.sampling_mask_rows is not None:
         req.sampling_mask_rows.take()  # otherwise they would be sent with the next new token
     if req.finished():
         # The request was aborted during forced decode. Its usage must count all delivered tokens.

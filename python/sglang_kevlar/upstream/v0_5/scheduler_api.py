@@ -148,7 +148,7 @@ def input_sockets(running: Any) -> list[Any]:
     return [running.ipc_channels.recv_from_tokenizer, running.ipc_channels.recv_from_rpc]
 
 
-def broadcast_in_dp_rank(receiver: Any, messages: list[Any]) -> Any:
+def broadcast_in_dp_rank(receiver: Any, messages: list[Any], header: Any = None) -> Any:
     return attn_cp_tp_broadcast_pyobj(messages)
 
 
