@@ -67,6 +67,7 @@ def make_rotary(original: Callable[..., Any]) -> Callable[..., Any]:
         key: torch.Tensor,
         offsets: torch.Tensor | None = None,
         fused_set_kv_buffer_arg: Any = None,
+        **options: Any,
     ) -> tuple[torch.Tensor, torch.Tensor]:
         if (
             query.dtype is not torch.float32
@@ -75,10 +76,11 @@ def make_rotary(original: Callable[..., Any]) -> Callable[..., Any]:
             or positions.dim() != 1
             or offsets is not None
             or fused_set_kv_buffer_arg is not None
+            or options
             or not self.is_neox_style
             or self.rotary_dim != self.head_size
         ):
-            return original(self, positions, query, key, offsets, fused_set_kv_buffer_arg)
+            return original(self, positions, query, key, offsets, fused_set_kv_buffer_arg, **options)
         cos, sin = _angles(self, positions)
         # Sizes are explicit because there may be no tokens: an idle DP rank only joins the collectives.
         both = query.shape[1] + key.shape[1]

@@ -72,6 +72,8 @@ class TorchCpuPlatform(CpuDeviceMixin, SRTPlatform):  # type: ignore[misc]  # my
             server_args.prefill_attention_backend or server_args.decode_attention_backend
         ):
             server_args.attention_backend = _ATTENTION
+        if server_args.linear_attn_backend == "intel_amx":
+            server_args.linear_attn_backend = "triton"  # `hybrid_models` replaces its kernels
         if server_args.max_total_tokens is None:
             server_args.max_total_tokens = DEFAULT_MAX_TOTAL_TOKENS
         if server_args.max_running_requests is None:

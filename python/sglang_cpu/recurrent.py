@@ -132,9 +132,12 @@ def multiply_by_gate(
     inplace: bool = False,
     quant: bool = False,
     round_sigmoid: bool = False,
+    block_fp8_quant: bool = False,
+    scale_ue8m0: bool = False,
+    scale_transposed: bool = False,
 ) -> torch.Tensor:
     """Replaces ``fused_sigmoid_mul``. The sigmoid is always rounded to the type of the gate."""
-    assert not quant
+    assert not quant and not block_fp8_quant
     scale = gate.reshape(attn_output.shape).sigmoid()
     return attn_output.mul_(scale) if inplace else attn_output * scale
 

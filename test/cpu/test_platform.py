@@ -67,6 +67,7 @@ def _arguments(**given):
         "lora_backend": "csgmv",
         "enable_lora": None,
         "max_mamba_cache_size": None,
+        "linear_attn_backend": "triton",
     }
     return SimpleNamespace(**{**values, **given})
 
@@ -86,9 +87,10 @@ def platform(monkeypatch, upstream):
 
 
 def test_defaults_fill_only_unset_flags(platform):
-    open_args = _arguments(device="cpu", attention_backend="intel_amx")
+    open_args = _arguments(device="cpu", attention_backend="intel_amx", linear_attn_backend="intel_amx")
     platform.apply_server_args_defaults(open_args)
     assert open_args.attention_backend == "torch_native"
+    assert open_args.linear_attn_backend == "triton"
     assert open_args.sleep_on_idle
     assert open_args.lora_backend == "torch_native"
     assert open_args.max_total_tokens and open_args.max_running_requests
