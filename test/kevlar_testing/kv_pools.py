@@ -75,9 +75,9 @@ def qsa(mamba_pool: Any, dtype: torch.dtype = BF16) -> Any:
     return hybrid(mamba_pool, 64, dtype, QSATokenToKVPool, num_request_slots=3, qsa_indexer_dtype=dtype, **index)
 
 
-def windowed(window_pages: int = WINDOW_PAGES, full_layers: tuple[int, ...] = (1,)) -> Any:
+def windowed(window_pages: int = WINDOW_PAGES, full_layers: tuple[int, ...] = (1,), **more: Any) -> Any:
     layers = {"swa_attention_layer_ids": [0, 2], "full_attention_layer_ids": list(full_layers)}
-    return SWAKVPool(PAGES * 16, window_pages * 16, 16, BF16, **_HEADS, **layers, **_ON_CPU)
+    return SWAKVPool(PAGES * 16, window_pages * 16, 16, BF16, **_HEADS, **layers, **_ON_CPU, **more)
 
 
 def minimax(kind: Any = memory_pool.MiniMaxSparseKVPool, dense: int = 1, with_values: int = 1) -> Any:

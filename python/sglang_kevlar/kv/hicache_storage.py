@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
+from sglang.srt.arg_groups.overrides import resolving_view
 from sglang.srt.constants import GPU_MEMORY_TYPE_WEIGHTS
 from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput
 from sglang.srt.managers.mm_utils import tensor_hash
@@ -30,7 +31,7 @@ from sglang.srt.runtime_context import get_memory, get_parallel
 
 from sglang_kevlar.config.kv_identity import kv_identity
 from sglang_kevlar.kv.messages import ShadowPlanReq
-from sglang_kevlar.upstream.adapter import scheduler_api
+from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
 from sglang_kevlar.worker.collectives import min_over_ranks
 from sglang_kevlar.worker.interfaces import KVConnector
 from sglang_kevlar.worker.messages import WEIGHT_WRITERS
@@ -215,6 +216,7 @@ class HiCacheStorageConnector(KVConnector):
         try:
             digest = blake2b(_configuration(self._scheduler.model_config.hf_config.to_dict()).encode())
             digest.update(str(self._scheduler.token_to_kv_pool_allocator.get_kvcache().dtype).encode())
+            digest.update(kv_api.kv_formats(resolving_view(self._scheduler.server_args)).encode())
             digest.update(f"{self._adapters} {kv_identity()}".encode())
             for role, runner in self._scheduler.weight_updater._select_runners():
                 for name, tensor in runner.model.state_dict().items():

@@ -55,7 +55,8 @@ class _UnboundCoordinator(GroupCoordinator):  # type: ignore[misc]
         # Ranks divide the work of --weight-loader-prefetch-checkpoints by this. It is 0 without torchrun.
         self.local_size = int(os.environ.get("LOCAL_SIZE") or 0)
         self.pynccl_comm = self.ca_comm = self.pymscclpp_comm = self.mq_broadcaster = None
-        self.qr_comm = self.pcie_ipc_comm = self.torch_symm_mem_comm = None
+        self.qr_comm = self.pcie_ipc_comm = self.torch_symm_mem_comm = self.tlx_ar_comm = None
+        self._on_destroy: list[Any] = []
         # Each group is a distinct object, so that `rebind` can tell what to replace it with. The world group is torch's
         # real object, because SGLang asks for its backend.
         world = group_name == "world"

@@ -17,10 +17,11 @@ from sglang.srt.distributed import bootstrap
 from sglang.srt.model_executor import model_runner
 from sglang.srt.runtime_context import SpawnRanks, publish, spawn_world_rank
 
+from sglang_kevlar.config import support_matrix
 from sglang_kevlar.core import clock
 from sglang_kevlar.rank_reuse import communicators
 from sglang_kevlar.rank_reuse.device_aborts import Group
-from sglang_kevlar.upstream.adapter import flags_api
+from sglang_kevlar.upstream.adapter import flags_api, kv_api
 from sglang_kevlar.weights.messages import MAY_CHANGE_WEIGHTS
 from sglang_kevlar.weights.rank import cache_daemon
 
@@ -43,7 +44,7 @@ class _AsFarAsWeights(upstream.Scheduler):  # type: ignore[misc]
 
     def init_metrics_collector(self) -> None: ...
 
-    def init_ipc_channels(self, port_args: Any) -> None: ...
+    def init_ipc_channels(self, *_: Any) -> None: ...
 
     def init_idle_sleeper(self) -> None: ...
 
@@ -77,7 +78,7 @@ class RetainedModel:
         upstream.configure_scheduler_process(server_args, gpu_id)
         self._preloading = True
         try:
-            with communicators.unbound(world_rank, server_args.tp_size * server_args.pp_size):
+            with communicators.unbound(world_rank, server_args.tp_size * server_args.pp_size), kv_api.loading_alone():
                 _AsFarAsWeights(server_args, _NoPorts())
         except _Loaded:
             pass
@@ -129,7 +130,8 @@ class RetainedModel:
         if options["is_draft_worker"]:
             return self._load(**options)
         if self._loaded is None:
-            self._loaded = self._load(**options)
+            with kv_api.loading_alone():  # the other ranks may have retained their weights
+                self._loaded = self._load(**options)
         else:
             communicators.rebind(self._loaded.model, self._groups, communicators.groups())
         self._groups = communicators.groups()
@@ -165,11 +167,17 @@ def why_not(server_args: ServerArgs) -> str | None:
         "--kv-events-config and --enable-forward-pass-metrics have sockets that only end with the process": (
             args.kv_events_config is not None or args.enable_forward_pass_metrics
         ),
+        "--activation-monitors changes the model's modules": bool(_new_flag(args, "activation_monitors")),
         "--gated-launch-port holds back the loading of weights": args.gated_launch_port is not None,
         "--debug-tensor-dump-output-folder": args.debug_tensor_dump_output_folder is not None,
         "--load-format does not read files": args.load_format not in ("auto", "safetensors", "pt", "dummy"),
     }
     return next((reason for reason, holds in (reasons | _why_not_with_nccl(args)).items() if holds), None)
+
+
+def _new_flag(args: Any, field: str) -> Any:
+    """None if the installed release lacks the flag."""
+    return getattr(args, field) if field in support_matrix.known_fields() else None
 
 
 def _why_not_with_nccl(args: Any) -> dict[str, bool]:
@@ -187,6 +195,7 @@ def _why_not_with_nccl(args: Any) -> dict[str, bool]:
         "--enable-mscclpp": args.enable_mscclpp,
         "--enable-torch-symm-mem": args.enable_torch_symm_mem,
         "--enable-symm-mem registers memory with communicators for the life of a process": args.enable_symm_mem,
+        "--pp-transport-backend copy_engine": _new_flag(args, "pp_transport_backend") == "copy_engine",
         "--pre-warm-nccl": args.pre_warm_nccl,
         "with TORCH_DISTRIBUTED_DEBUG=DETAIL, torch ends a process that has lost another rank": (
             os.environ.get("TORCH_DISTRIBUTED_DEBUG", "").upper() == "DETAIL"
@@ -202,8 +211,7 @@ def _why_not_with_nccl(args: Any) -> dict[str, bool]:
         "graphs of torch.compile stay in the model (--cuda-graph-backend-prefill, --cuda-graph-backend-decode)": (
             "tc_piecewise" in (args.cuda_graph_config.prefill.backend, args.cuda_graph_config.decode.backend)
         ),
-        "with SGLANG_ENABLE_POST_CAPTURE_KV_SIZING, the memory of a KV pool is freed only when its process ends": (
-            flags_api.sizes_pool_after_capture()
-        ),
+        "a KV pool that is sized after graph capture is freed only when its process ends "
+        "(SGLANG_ENABLE_POST_CAPTURE_KV_SIZING=0)": flags_api.sizes_pool_after_capture(args),
         **({} if alone else between_ranks),
     }

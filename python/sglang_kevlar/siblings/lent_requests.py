@@ -39,13 +39,14 @@ _VALIDATED_BY_SGLANG = frozenset(
     stream return_logprob logprob_start_len top_logprobs_num token_ids_logprob return_hidden_states
     custom_logit_processor return_sampling_mask return_routed_experts routed_experts_start_len return_indexer_topk
     multi_item_delimiter_indices token_indices_to_pool dimensions return_pooled_hidden_states extra_key cache_salt
+    return_sampling_logprobs
     """.split()  # noqa: SIM905 - a list of that would be longer
 )
 #: Any value of the declared type is harmless, or this module checks it.
 _PASSED_ON = frozenset(
     """
     input_ids mm_inputs token_type_ids sampling_params lora_id lora_name priority routing_key require_reasoning no_logs
-    return_flat_raw_top_logprobs sampling_logprobs_mode encoding_format
+    return_flat_raw_top_logprobs sampling_logprobs_mode encoding_format initial_reasoning_state
     """.split()  # noqa: SIM905 - a list of that would be longer
 )
 #: They concern only the borrower, or are hints that change no output.

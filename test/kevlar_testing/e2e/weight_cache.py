@@ -12,10 +12,12 @@ import httpx
 from kevlar_testing.e2e.losing_ranks import CASES, World
 from kevlar_testing.e2e.server import START_TIMEOUT, Server
 from kevlar_testing.e2e.streams import Streams
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2
 
 #: the hold timeout covers the restart of a killed daemon, and then of a group
 FLAGS = ["--weight-cache-mode", "client", "--hold-timeout", "120"]
-MAPPED, FROM_DISK = "Mapped the weights from the weight cache daemon", "falling back to disk load"
+MAPPED = "Mapped the weights from the weight cache daemon"
+FROM_DISK = "falling back to disk load" if IS_BEFORE_1_0_2 else "Daemon socket not found"
 
 
 class Daemon:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -37,6 +38,11 @@ from sglang_kevlar.worker.pass_times import PassTimes  # noqa: E402
 from sglang_kevlar.worker.scheduler import KevlarScheduler  # noqa: E402
 
 KEYS = ["0a" * 32, "0b" * 32]
+KV_FORMATS = {
+    "kv_cache_dtype_skip_layers": ["sliding_window"],
+    "enable_bf16_indexer": True,
+    "hicache_mamba_dtype": "int8",
+}
 PLAN = ShadowPlanReq(content="0", target=None, flushing=False)
 
 
@@ -63,6 +69,7 @@ class Rank(KevlarScheduler):
         self.set_features([self.connector])
         self._engine_paused = self.enable_hierarchical_cache = False
         self.tree_cache = SimpleNamespace(cache_controller=SimpleNamespace(storage_backend=backend or object()))
+        self.server_args = SimpleNamespace(**dict.fromkeys(KV_FORMATS))
         runner = SimpleNamespace(model=self.model)
         self.weight_updater = SimpleNamespace(
             _session=None, offload_tags=set(), _select_runners=lambda: [("target", runner)]
@@ -172,6 +179,15 @@ def test_the_name_depends_on_the_weights_of_all_ranks(monkeypatch) -> None:
         )
         names.append((started(1.0).name, started(1.0).name))
     assert names[0][0] == names[0][1] != names[1][0] and names[2][0] != names[2][1]
+
+
+@needs_1_0_2("SGLang lacks these flags")
+@pytest.mark.parametrize("flag", KV_FORMATS)
+def test_a_flag_that_changes_the_format_of_some_kv_changes_the_name(flag: str) -> None:
+    rank = Rank(1.0)
+    setattr(rank.server_args, flag, KV_FORMATS[flag])
+    rank.process_input_requests([PLAN])
+    assert rank.name != started(1.0).name and rank.connector._is_named
 
 
 def test_a_startup_adapter_with_other_weights_changes_the_name() -> None:

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import torch
 
-from kevlar_testing.release_lines import skip_module_unless
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2, needs_1_0_2, skip_module_unless
 
 skip_module_unless("v1_0", "SGLang 0.5 does not describe its pools")
 
@@ -130,6 +130,28 @@ def test_a_buffer_that_no_part_covers_is_found_in_an_inner_pool() -> None:
         describe_pool(pool)
 
 
+@needs_1_0_2("SGLang lacks this layout")
+def test_an_mla_pool_whose_rows_are_not_tokens_is_refused() -> None:
+    pool = kv_pools.mla(64)
+    assert pool.mla_seg_page_layout is False
+    pool.mla_seg_page_layout = True
+    with pytest.raises(ValueError, match="SGLANG_AITER_MLA_DECODE_BACKEND=asm"):
+        describe_pool(pool)
+
+
+@needs_1_0_2("the model keeps this ring")
+def test_the_index_keys_of_a_requests_open_group_are_no_part() -> None:
+    pool = kv_pools.dsa(indexpool_layer_ids=(0, 2), max_running_requests=4)
+    assert pool.get_indexpool_raw_key_buffer(2).nbytes > undescribed.LARGE_BYTES
+    assert [part.name for part in describe_pool(pool).parts] == ["KV", "index keys"]
+
+
+@needs_1_0_2("a window has the dtype of its pool")
+def test_a_window_with_another_dtype_is_described_with_that() -> None:
+    parts = describe_pool(kv_pools.windowed(swa_dtype=torch.float16)).parts
+    assert [part.dtype for part in parts] == [torch.bfloat16, torch.float16]
+
+
 def test_pools_without_full_attention_or_with_a_window_for_each_request_are_refused() -> None:
     with pytest.raises(ValueError, match="without a layer of full attention"):
         describe_pool(kv_pools.windowed(full_layers=()))
@@ -198,6 +220,11 @@ def speculating(name: str, pool: Any, ring: Any = None) -> Any:
     module, _, kind = f"sglang.srt.speculative.{WORKERS[name]}".rpartition(".")
     worker, algorithm = object.__new__(getattr(importlib.import_module(module), kind)), SpeculativeAlgorithm[name]
     runner = SimpleNamespace(token_to_kv_pool=pool, runner_ids=SimpleNamespace(is_fused_draft=False))
+    if not IS_BEFORE_1_0_2:
+        runner.owns_kv_pool = pool is not None
+        worker.draft_runner = worker.draft_model_runner = runner
+        worker._hosts_draft, worker.draft_kv_ring = True, ring
+        return SimpleNamespace(spec_algorithm=algorithm, spec_worker=worker)
     holder = {"draft_runners": [runner]} if name == "EAGLE" else {"model_runner": runner}
     worker._target_worker = SimpleNamespace(model_runner=SimpleNamespace(spec_algorithm=algorithm))
     worker._draft_worker = SimpleNamespace(**holder) if algorithm.has_draft_model() else None

@@ -13,6 +13,7 @@ import torch
 from kevlar_testing.fakes.frontend_fakes import plan
 from kevlar_testing.fakes.shadow_world import LAYOUT
 from kevlar_testing.invariants import check_invariants
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_cpu import cgroups
 from sglang_kevlar.config import drop_in
 from sglang_kevlar.config.plan import KevlarArgs, Paths
@@ -39,7 +40,7 @@ def budget(free_gib, groups=1, tp_size=8, is_unified=False, **flags):
     view |= {"hicache_host_memory_fraction": None, "hicache_ratio": 2.0, "tp_size": tp_size, "pp_size": 1}
     launch = msgspec.structs.replace(plan(KevlarArgs(worker_groups=groups)), tp_size=tp_size, on_device=True)
     launch = msgspec.structs.replace(launch, has_unified_memory=is_unified)
-    return host_budget(launch, SimpleNamespace(**view | flags), free_gib * GIB)
+    return host_budget(launch, SimpleNamespace(**view | {"hicache_mamba_size": None} | flags), free_gib * GIB)
 
 
 @pytest.mark.parametrize(
@@ -306,3 +307,17 @@ def test_64_stores_never_exhaust_a_host_and_those_that_come_late_get_memory_for_
         early = np.clip(early + np.clip(allowed.finished, -GIB, GIB / 4), 0, 20 * GIB)
         late = np.clip(late + np.clip(allowed.running, -GIB, GIB / 4) * (step >= 100), 0, 20 * GIB)
     assert late.min() == 20 * GIB and 0 < early.sum() < 100 * GIB
+
+
+@needs_1_0_2("only a variable turns the late sizing on")
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_pool_that_sglang_sizes_after_capture_is_not_persistent(is_late, monkeypatch):
+    """SGLang maps such a pool itself, so the next rank would find valid page hashes for empty pages."""
+    from sglang.srt.server_args import ServerArgs
+
+    monkeypatch.setattr(startup, "_has_encoder", lambda _: False)
+    args = ServerArgs(model_path="dummy")
+    args._auto_kv_sizing_decision = SimpleNamespace(active=is_late)
+    launch = msgspec.structs.replace(plan(KevlarArgs(worker_groups=1, keep_kv="on")), on_device=True)
+    reason = startup.why_not(launch, startup.resolving_view(args))
+    assert "SGLANG_ENABLE_POST_CAPTURE_KV_SIZING=0" in reason if is_late else reason is None

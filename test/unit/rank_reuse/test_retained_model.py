@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kevlar_testing.plugins.tiers import NOT_APPLICABLE
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -35,6 +36,8 @@ def on_a_device(**other: Any) -> Any:
         "disable_custom_all_reduce": True,
         "flashinfer_allreduce_fusion_backend": None,
         "cuda_graph_config": graphs,
+        "pp_transport_backend": "auto",
+        "_auto_kv_sizing_decision": SimpleNamespace(active=False),
     }
     return SimpleNamespace(**{**plain, **dict.fromkeys(flags, False), **other})
 
@@ -50,6 +53,7 @@ def reasons(args: Any) -> list[str]:
         ("flashinfer_allreduce_fusion_backend", "auto", "fused all-reduces"),
         ("enable_symm_mem", True, "--enable-symm-mem"),
         ("pre_warm_nccl", True, "--pre-warm-nccl"),
+        pytest.param("pp_transport_backend", "copy_engine", "--pp-transport-backend", marks=needs_1_0_2("a new flag")),
     ],
 )
 def test_features_that_block_on_a_crashed_rank_outside_nccl_must_be_off(field: str, value: Any, why: str) -> None:
@@ -83,6 +87,33 @@ def test_torch_compile_graphs_are_refused_even_with_a_single_rank() -> None:
     graphs = SimpleNamespace(prefill=SimpleNamespace(backend="tc_piecewise"), decode=SimpleNamespace(backend="full"))
     (reason,) = reasons(on_a_device(cuda_graph_config=graphs, tp_size=1))
     assert "torch.compile" in reason
+
+
+@needs_1_0_2("only a variable turns the late sizing on")
+def test_a_pool_that_sglang_sizes_after_capture_unasked_is_refused() -> None:
+    (reason,) = reasons(on_a_device(_auto_kv_sizing_decision=SimpleNamespace(active=True)))
+    assert f"{LATE_SIZING}=0" in reason
+
+
+@needs_1_0_2("ranks do not agree on a load")
+def test_a_rank_that_must_load_does_not_wait_for_ranks_with_retained_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+    from sglang.srt.weight_cache import snapshot_loader
+
+    monkeypatch.setattr(bootstrap, "get_available_gpu_memory", bootstrap.get_available_gpu_memory)  # restored later
+    monkeypatch.setattr(
+        model_runner, "load_model_with_memory_saver", lambda **_: [snapshot_loader.resolve_load_group("all ranks")]
+    )
+    monkeypatch.setattr(communicators, "groups", dict)
+    retained_model.RetainedModel()
+    assert model_runner.load_model_with_memory_saver(is_draft_worker=False) == [None]
+    assert snapshot_loader.resolve_load_group("all ranks") == "all ranks"
+
+
+@needs_1_0_2("only --pre-warm-nccl warms NCCL up")
+def test_a_rank_without_communicators_does_not_warm_them_up() -> None:
+    """SGLang does that unasked if there are several pipeline stages of several ranks."""
+    with retained_model.kv_api.loading_alone():
+        bootstrap._prewarm_nccl()
 
 
 def test_the_pool_is_sized_as_if_retained_weights_were_not_loaded_yet(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from kevlar_testing import warm
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.runtime.processes.linux import ProcessHandle
 
@@ -107,25 +108,24 @@ class Loader:
         self.asked += 1
         return {"entries": {}} if Path(self.socket_path).exists() else None
 
-    def _start_daemon_liveness_watchdog(self, daemon: int) -> None:
-        raise AssertionError("upstream's watchdog looks every five seconds")
-
 
 def test_a_rank_that_used_a_daemon_before_waits_for_the_daemon_to_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A restarted daemon removes its socket, loads the weights, and only then listens."""
     path, mapped_once = tmp_path / "socket", tmp_path / "mapped"
-    monkeypatch.setattr(cache_daemon.kv_api, "weight_cache_loader", lambda: Loader)
-    for name in ("_fetch_from_cache", "_start_daemon_liveness_watchdog"):
-        monkeypatch.setattr(Loader, name, getattr(Loader, name))  # restored after the test
+    monkeypatch.setattr(cache_daemon.kv_api, "daemon_lookup", lambda: (Loader, "_fetch_from_cache"))
+    monkeypatch.setattr(Loader, "_fetch_from_cache", Loader._fetch_from_cache)  # restored after the test
+    watchdogs: list[Any] = []
+    monkeypatch.setattr(cache_daemon.kv_api, "replace_daemon_watchdog", watchdogs.append)
     monkeypatch.setattr(cache_daemon, "_exit_with", lambda path, daemon: None)
     monkeypatch.setattr(cache_daemon, "_LOG_INTERVAL_S", 600.0)  # a busy machine takes long to start the daemon
     cache_daemon.prepare(mapped_once)
     loader = Loader(path)
     device: Any = SimpleNamespace(gpu_id=0)
     assert loader._fetch_from_cache(None, device) is None  # no daemon so far: load from disk, as SGLang does
-    loader._start_daemon_liveness_watchdog(7)
+    (watch,) = watchdogs
+    watch(loader, 7)
     assert mapped_once.exists()
     found: list[Any] = []
     waiting = threading.Thread(target=lambda: found.append(loader._fetch_from_cache(None, device)))
@@ -136,6 +136,25 @@ def test_a_rank_that_used_a_daemon_before_waits_for_the_daemon_to_restart(
         waiting.join(30)
     assert found == [{"entries": {}}]
     assert caplog.text.count("Waiting for the weight cache daemon") == 1
+
+
+@needs_1_0_2("SGLang's watchdog is a method of its loader")
+def test_a_rank_watches_the_daemon_that_it_has_looked_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """SGLang's own watchdog looks only every five seconds."""
+    from sglang.srt.weight_cache import legacy_ipc
+    from sglang.srt.weight_cache.sources import local_daemon
+
+    source_class, method = cache_daemon.kv_api.daemon_lookup()
+    monkeypatch.setattr(source_class, method, lambda self, **_: None)
+    for module in (legacy_ipc, local_daemon):
+        monkeypatch.setattr(module, "start_daemon_liveness_watchdog", None)
+    watched: list[tuple[str, int]] = []
+    monkeypatch.setattr(cache_daemon, "_exit_with", lambda path, daemon: watched.append((path, daemon)))
+    cache_daemon.kv_api.replace_daemon_watchdog(cache_daemon._end_with_daemon)
+    getattr(source_class(SimpleNamespace(weight_cache_socket="socket")), method)()
+    legacy_ipc.start_daemon_liveness_watchdog(7, fatal=True)
+    local_daemon.start_daemon_liveness_watchdog(8, fatal=False)
+    assert watched == [("socket", 7)]
 
 
 WRITERS = [

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from kevlar_testing import warm
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -25,7 +26,7 @@ import zmq  # noqa: E402
 from sglang_kevlar.config import keys  # noqa: E402
 from sglang_kevlar.kv.replication.sockets import Network  # noqa: E402
 from sglang_kevlar.weights.messages import ServeWeightsReq  # noqa: E402
-from sglang_kevlar.weights.protocol import TakenMessage  # noqa: E402
+from sglang_kevlar.weights.protocol import RankStatement, TakenMessage  # noqa: E402
 from sglang_kevlar.weights.rank import source as source_module  # noqa: E402
 from sglang_kevlar.weights.rank.memory import NotCopyableError, WeightMemory  # noqa: E402
 from sglang_kevlar.weights.rank.sockets import TransferError, listen  # noqa: E402
@@ -231,3 +232,17 @@ def test_a_full_disk_does_not_crash_a_rank_that_is_asked_for_its_weights(tmp_pat
     weights.serve(ServeWeightsReq(ticket="second"))
     answer = weights.poll()
     assert answer is not None and answer.ticket == "second" and answer.busy
+
+
+@needs_1_0_2("no model has the hook")
+def test_a_model_renews_its_caches_of_fetched_weights_before_the_flush(tmp_path: Path) -> None:
+    calls: list[str] = []
+    model: Any = torch.nn.Sequential(torch.nn.Identity())
+    model[0]._refresh_after_direct_weight_update = lambda: calls.append("refresh")
+    updater = SimpleNamespace(_select_runners=lambda _: [("target", SimpleNamespace(model=model))])
+    scheduler: Any = SimpleNamespace(weight_updater=updater, flush_cache=lambda: calls.append("flush") or True)
+    paths: Any = SimpleNamespace(weights=lambda *at: f"{tmp_path}/weights")
+    weights = RankWeights(scheduler, None, paths, group=0, epoch=1, rank=0)  # type: ignore[arg-type]
+    weights._fetching = SimpleNamespace(statement=RankStatement("ticket"), weights_id="")  # type: ignore[assignment]
+    weights.poll()
+    assert calls == ["refresh", "flush"]

@@ -227,7 +227,7 @@ def test_unsupported_quantization_load_format_or_eplb_prevents_the_copy(monkeypa
     monkeypatch.setattr(at_start, "get_model", lambda: off)
 
     def reason(method: str | None, load_format: str = "auto", **config: Any) -> str | None:
-        hf_config = SimpleNamespace(**({"quantization_config": config} if config else {}))
+        hf_config = SimpleNamespace(architectures=[], **({"quantization_config": config} if config else {}))
         model = SimpleNamespace(quantization=method, hf_config=hf_config)
         return at_start._why_not(model_config=model, load_config=LoadConfig(load_format=load_format))
 

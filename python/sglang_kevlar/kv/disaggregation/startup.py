@@ -29,6 +29,7 @@ from sglang_kevlar.kv.disaggregation.outgoing import Outgoing
 from sglang_kevlar.kv.disaggregation.rank import TransferRank
 from sglang_kevlar.kv.transport import mooncake
 from sglang_kevlar.runtime.processes.port_probe import reach
+from sglang_kevlar.upstream.adapter import kv_api
 from sglang_kevlar.worker.collectives import min_over_ranks
 
 if TYPE_CHECKING:
@@ -56,6 +57,9 @@ def start(scheduler: Scheduler, sends: bool, host: str, port: Callable[[], int])
     ``host``: the address at which other groups reach this one. ``port`` finds a free port. Returns None if the model
     has state besides its KV pages.
     """
+    if kv_api.has_packed_pages(scheduler.token_to_kv_pool_allocator.get_kvcache()):
+        logger.info("KV transfer between groups is off: SGLANG_AITER_MLA_DECODE_BACKEND=asm does not support it")
+        return None
     for name, value in {"SGLANG_HOST_IP": host, **_ENVIRONMENT}.items():
         os.environ.setdefault(name, value)
     disagg = get_disagg()
@@ -146,7 +150,7 @@ def _rank(scheduler: Scheduler, queue_class: Any, backend: TransferBackend) -> T
     queue = object.__new__(queue_class)
     queue.scheduler = scheduler
     queue.token_to_kv_pool = allocator.get_kvcache()
-    drafts = scheduler.draft_worker
+    drafts = kv_api.spec_worker(scheduler)
     queue.draft_token_to_kv_pool = None if drafts is None else drafts.primary_draft_kv_pool
     queue.is_mla_backend = is_mla_backend(queue.token_to_kv_pool)
     queue.metadata_buffers = rank.notes

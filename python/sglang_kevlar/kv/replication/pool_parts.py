@@ -50,6 +50,8 @@ def _mha(pool: Any) -> Iterator[Part]:
 
 
 def _mla(pool: Any) -> Iterator[Part]:
+    if kv_api.has_packed_pages(pool):
+        raise ValueError("the KV layout of SGLANG_AITER_MLA_DECODE_BACKEND=asm is not supported")
     # With DSA, a row in fp8 also has scales and a rotary part in bf16.
     dtype = None if pool.dsa_kv_cache_store_fp8 else pool.dtype
     yield Part(KV, Slots.FULL, list(pool.kv_buffer), is_shared=True, dtype=dtype)

@@ -52,11 +52,11 @@ def describe_pool(pool: Any, draft_pool: Any = None) -> Description:
 
 def draft_pool(scheduler: Scheduler) -> Any:
     """None if the draft model keeps nothing that a prefix hit would find."""
-    worker = None if scheduler.spec_algorithm.is_none() else scheduler.draft_worker
+    worker = None if scheduler.spec_algorithm.is_none() else kv_api.spec_worker(scheduler)
     # NGRAM has no draft model, and DFLY reads the KV of the target. A ring begins anew after a prefix hit.
     if worker is None or scheduler.spec_algorithm.is_ngram() or kv_api.trait(worker, "draft_kv_ring") is not None:
         return None
-    return worker.primary_draft_kv_pool
+    return kv_api.draft_pool(worker)
 
 
 def _draft_parts(draft: Any, target: Any) -> list[Part]:

@@ -97,6 +97,7 @@ FLAGS = (
     *_BACKEND_FLAGS,
     *("disable_radix_cache", "kv_cache_dtype", "mamba_radix_cache_strategy", "speculative_algorithm"),
     *("pp_size", "attn_dp_size", "attn_cp_size", "dcp_size", "disable_overlap_schedule"),
+    *("hybrid_cache_checkpoint_policy", "hybrid_cache_checkpoints_level"),
 )
 
 
@@ -181,6 +182,9 @@ def _state_refusals(setup: Setup) -> Iterator[str]:
         cause = " with --disable-overlap-schedule" if setup.flags.get("disable_overlap_schedule") else ""
         yield f"recurrent states need --mamba-radix-cache-strategy extra_buffer or extra_buffer_lazy{cause}"
     yield from _switches(setup, _REFUSED_STATE_SWITCHES)
+    keeps_every_checkpoint = setup.flags.get("hybrid_cache_checkpoints_level") == 3
+    if setup.flags.get("hybrid_cache_checkpoint_policy") == "prefill" and not keeps_every_checkpoint:
+        yield "--hybrid-cache-checkpoint-policy prefill takes no snapshots of a decoding request's state"
     if _is_set(setup, "SGLANG_OPT_MAMBA_HOST_ONLY_CHECKPOINT"):
         yield "SGLANG_OPT_MAMBA_HOST_ONLY_CHECKPOINT is not supported"
 

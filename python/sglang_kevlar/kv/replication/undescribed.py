@@ -17,7 +17,7 @@ _WORKSPACE = frozenset(
         *("full_to_swa_index_mapping", "hicache_write_back_staging", "layer_router", "layer_transfer_counter"),
         # tokens of a request that are not compressed yet
         *("_compress_tail_k", "_compress_tail_score", "qsa_key_state_buffer_pool", "qsa_rope_position_buffer"),
-        "swa_valid_from",
+        *("_indexpool_ring", "swa_valid_from"),
     }
 )
 #: the beginnings of the names of buffers for states that speculative decoding has not accepted yet

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.upstream.v0_5.flags_api import IS_0_5_21
@@ -20,6 +22,9 @@ TRAITS = newest.TRAITS
 trait = newest.trait
 before_evictions = newest.before_evictions
 unused_leaf = newest.unused_leaf
+name_daemon_checkpoint = newest.name_daemon_checkpoint
+loading_alone = nullcontext
+has_packed_pages = newest.has_packed_pages
 
 
 def cached_prefix(req: Any) -> int:
@@ -65,10 +70,31 @@ def fields_to_skip_insertion() -> dict[str, Any]:
     return {"bootstrap_host": FAKE_BOOTSTRAP_HOST}
 
 
-def weight_cache_loader() -> Any:
+def spec_worker(scheduler: Any) -> Any:
+    return scheduler.draft_worker
+
+
+def draft_pool(worker: Any) -> Any:
+    return worker.primary_draft_kv_pool
+
+
+def kv_formats(resolved: Any) -> str:
+    return ""
+
+
+def refresh_derived_weights(updater: Any) -> None:
+    pass
+
+
+def daemon_lookup() -> tuple[Any, str]:
     from sglang.srt.weight_cache.ipc_loader import IpcModelLoader
 
-    return IpcModelLoader
+    return IpcModelLoader, "_fetch_from_cache"
+
+
+def replace_daemon_watchdog(watch: Callable[..., None]) -> None:
+    client_class, _ = daemon_lookup()
+    client_class._start_daemon_liveness_watchdog = watch
 
 
 def state_grid(page_size: int) -> int:

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
+
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
 
 if TYPE_CHECKING:
     import torch
@@ -133,11 +138,105 @@ def fields_to_skip_insertion() -> dict[str, Any]:
     return {"bootstrap_host": FAKE_BOOTSTRAP_HOST}
 
 
-def weight_cache_loader() -> Any:
-    """The class that maps weights from SGLang's weight cache daemon."""
-    from sglang.srt.weight_cache.ipc_loader import WeightCacheModelLoader
+def spec_worker(scheduler: Any) -> Any:
+    """The worker of speculative decoding, or None if this rank has none."""
+    return scheduler.draft_worker if is_1_0_1() else scheduler.spec_worker
 
-    return WeightCacheModelLoader
+
+def draft_pool(worker: Any) -> Any:
+    """The KV pool of a `spec_worker`'s draft model. None unless it has its own, with the slots of the target's pool."""
+    has_target_slots = is_1_0_1() or worker.token_indexed_draft_runners()
+    return worker.primary_draft_kv_pool if has_target_slots else None
+
+
+def has_packed_pages(pool: Any) -> bool:
+    """Whether this is an MLA pool whose pages keep the parts of a token's KV apart, so that a row is not a token."""
+    return bool(getattr(pool, "mla_seg_page_layout", False))
+
+
+def kv_formats(resolved: Any) -> str:
+    """The flags that change the format of some KV without changing the pool's ``dtype``."""
+    if is_1_0_1():
+        return ""
+    return f"{resolved.kv_cache_dtype_skip_layers} {resolved.enable_bf16_indexer} {resolved.hicache_mamba_dtype}"
+
+
+def refresh_derived_weights(updater: Any) -> None:
+    """Renew what the target model has cached of its weights, after they were overwritten without its loader."""
+    if is_1_0_1():
+        return
+    from sglang.srt.model_executor.model_runner_components.weight_updater import _DirectWeightUpdateRefreshable
+
+    for _, runner in updater._select_runners("target"):
+        for module in runner.model.modules():
+            if isinstance(module, _DirectWeightUpdateRefreshable):
+                module._refresh_after_direct_weight_update()
+
+
+def daemon_lookup() -> tuple[Any, str]:
+    """The class that asks a weight cache daemon for weights, and the name of the method that does.
+
+    The class has a ``socket_path``. The method takes a ``device_config``, and returns None if there is no daemon.
+    """
+    if is_1_0_1():
+        from sglang.srt.weight_cache.ipc_loader import WeightCacheModelLoader
+
+        return WeightCacheModelLoader, "_fetch_from_cache"
+    from sglang.srt.weight_cache.sources.local_daemon import LocalDaemonSource
+
+    return LocalDaemonSource, "discover_publication"
+
+
+def replace_daemon_watchdog(watch: Callable[..., None]) -> None:
+    """Call ``watch(client, pid, fatal=...)`` in place of SGLang's watchdog, once a daemon's weights are mapped.
+
+    ``client`` is of the class of `daemon_lookup`. Without ``fatal``, the weights outlive the daemon.
+    """
+    client_class, name = daemon_lookup()
+    if is_1_0_1():
+        client_class._start_daemon_liveness_watchdog = watch
+        return
+    from sglang.srt.weight_cache import legacy_ipc
+    from sglang.srt.weight_cache.sources import local_daemon
+
+    look_up = getattr(client_class, name)
+
+    def look_up_and_watch(client: Any, **options: Any) -> Any:
+        # SGLang's watchdog is a function that does not know the client.
+        for module in (legacy_ipc, local_daemon):
+            module.start_daemon_liveness_watchdog = partial(watch, client)
+        return look_up(client, **options)
+
+    setattr(client_class, name, look_up_and_watch)
+
+
+def name_daemon_checkpoint(name: str) -> None:
+    """Make a daemon and its rank identify their checkpoint by ``name``, and not by its path."""
+    from sglang.srt.weight_cache import config
+
+    if is_1_0_1():
+        from sglang.srt.weight_cache import ipc_loader as loader
+    else:
+        from sglang.srt.weight_cache import snapshot_loader as loader
+    config.path_checkpoint_id = loader.path_checkpoint_id = lambda: name
+
+
+@contextmanager
+def loading_alone() -> Iterator[None]:
+    """Inside this context, a rank loads its weights without waiting for the other ranks."""
+    if is_1_0_1():
+        yield
+        return
+    from sglang.srt.distributed import bootstrap
+    from sglang.srt.model_executor.model_runner_components import load_model_utils
+    from sglang.srt.weight_cache import snapshot_loader
+
+    with (
+        patch.object(bootstrap, "_prewarm_nccl", lambda: None),
+        patch.object(load_model_utils, "resolve_load_group", lambda _: None),
+        patch.object(snapshot_loader, "resolve_load_group", lambda _: None),
+    ):
+        yield
 
 
 def state_grid(page_size: int) -> int:

@@ -16,9 +16,10 @@ from sglang.srt.layers.logits_processor import LogitsProcessor
 from sglang.srt.layers.sampler import Sampler
 from sglang.srt.lora import lora_manager
 from sglang.srt.managers import io_struct
-from sglang.srt.mem_cache import kv_cache_builder
 from sglang.srt.runtime_context import get_device
 from sglang.srt.utils.common import DynamicGradMode, set_random_seed
+
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
 
 #: They load something, start a thread, draw a stream, bind a port or register metrics, and hold no request's state.
 KEPT_STEPS = (
@@ -100,18 +101,19 @@ class KeptParts:
     """What one construction of a scheduler leaves for the next."""
 
     def __init__(self) -> None:
-        #: the radix tree and its pools
+        #: what `_cache_builder` has returned, which holds the radix tree
         self._cache: Any = None
 
     @contextmanager
     def first_construction(self) -> Iterator[None]:
-        build = kv_cache_builder.build_kv_cache
+        module, name = _cache_builder()
+        build = getattr(module, name)
 
         def build_and_keep(**options: Any) -> Any:
             self._cache = build(**options)
             return self._cache
 
-        with _replaced(kv_cache_builder, "build_kv_cache", build_and_keep):
+        with _replaced(module, name, build_and_keep):
             yield
 
     @contextmanager
@@ -124,12 +126,23 @@ class KeptParts:
                 stack.enter_context(_replaced(scheduler, step, _skip))
             for step in ("init_parallel_runtime", "init_layer_runtime"):
                 stack.enter_context(_replaced(bootstrap, step, _skip))
-            stack.enter_context(_replaced(kv_cache_builder, "build_kv_cache", lambda **_: self._cache))
+            stack.enter_context(_replaced(*_cache_builder(), lambda **_: self._cache))
             yield
         streams.give_back(scheduler)
         _rebind_kept_parts(scheduler)
         set_random_seed(get_device().random_seed)  # the ranks sample alike only while their generators are in step
         scheduler.device_module.synchronize()  # the loop's streams do not wait for this one
+
+
+def _cache_builder() -> tuple[Any, str]:
+    """The module in which the scheduler finds the function that builds its radix tree, and that function's name."""
+    if is_1_0_1():
+        from sglang.srt.mem_cache import kv_cache_builder
+
+        return kv_cache_builder, "build_kv_cache"
+    from sglang.srt.managers import scheduler
+
+    return scheduler, "build_tree_cache"
 
 
 class _OverlapStreams:

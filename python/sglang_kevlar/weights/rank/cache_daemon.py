@@ -2,8 +2,8 @@
 
 There is one daemon per device, and it keeps running when a group crashes. So a starting rank maps its weights from the
 daemon instead of loading them, and a spare rank takes no memory for weights. SGLang decides which rank attaches to
-which daemon, and checks that the weights fit (``srt/weight_cache/ipc_loader.py``). This module adds two things: a rank
-waits for a restarting daemon, and exits at once when its daemon crashes.
+which daemon, and checks that the weights fit (``srt/weight_cache``). This module adds two things: a rank waits for
+a restarting daemon, and exits at once when its daemon crashes.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def attach(server_args: Any, paths: Paths, group: int, rank: int) -> Supervised 
         time.sleep(_POLL_INTERVAL_S)
     declare_resolution(server_args, "sglang_kevlar", weight_cache_mode="daemon", weight_cache_socket=path)
     ignore_files()
-    kv_api.weight_cache_loader()._start_daemon_liveness_watchdog = _end_with_daemon
+    kv_api.replace_daemon_watchdog(_end_with_daemon)
     return Supervised(record.weights_ids[rank], ended - began)
 
 
@@ -81,11 +81,11 @@ def ignore_files() -> None:
 
     The daemon serves only this group, and keeps its weights when the files are replaced or deleted.
     """
-    from sglang.srt.weight_cache import config, ipc_loader
+    from sglang.srt.weight_cache import config
 
     config._weight_files = lambda model_config: ""
     config._quant_files_hash = lambda model_config, quant_method: ""
-    config.path_checkpoint_id = ipc_loader.path_checkpoint_id = lambda: "the launch's"
+    kv_api.name_daemon_checkpoint("the launch's")
 
 
 def prepare(mapped_once: Path) -> None:
@@ -96,15 +96,15 @@ def prepare(mapped_once: Path) -> None:
     limit.) SGLang would load the weights from disk instead. But a restarting daemon replies only after it has loaded
     the weights too, so the device would hold them twice.
     """
-    loader_class = kv_api.weight_cache_loader()
-    fetch = loader_class._fetch_from_cache
+    loader_class, method = kv_api.daemon_lookup()
+    fetch = getattr(loader_class, method)
 
-    def fetch_again(loader: Any, model_config: Any, device_config: Any) -> dict[str, Any] | None:
+    def fetch_again(loader: Any, model_config: Any, device_config: Any, **options: Any) -> Any:
         while True:
             waits = mapped_once.exists()
             if waits:
                 _wait(loader.socket_path or get_socket_path(current_platform.get_device_uuid(device_config.gpu_id)))
-            found: dict[str, Any] | None = fetch(loader, model_config, device_config)
+            found = fetch(loader, model_config=model_config, device_config=device_config, **options)
             if found is not None or not waits:
                 return found
 
@@ -114,8 +114,8 @@ def prepare(mapped_once: Path) -> None:
         _end_with_daemon(loader, daemon, fatal=fatal)
         mapped_once.touch()
 
-    loader_class._fetch_from_cache = fetch_again
-    loader_class._start_daemon_liveness_watchdog = end_with_daemon
+    setattr(loader_class, method, fetch_again)
+    kv_api.replace_daemon_watchdog(end_with_daemon)
 
 
 def holds(loaded: Any) -> bool:

@@ -24,6 +24,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.kv.replication.sockets import Network
 from sglang_kevlar.kv.transport import TransportError
+from sglang_kevlar.upstream.adapter import kv_api
 from sglang_kevlar.weights.messages import (
     FetchWeightsReq,
     FetchWeightsReqOutput,
@@ -173,6 +174,8 @@ class RankWeights:
             self._fetching = None
             if weights_id and not statement.reason:
                 loaded_weights_id.set_updated(weights_id)
+            if not statement.reason:
+                kv_api.refresh_derived_weights(self._updater)
             # The cache has KV that was computed with the old weights.
             if not statement.reason and not self._flush():
                 statement = RankStatement(statement.ticket, reason="it was still running requests", busy=True)
