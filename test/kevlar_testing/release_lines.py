@@ -13,10 +13,15 @@ from sglang_kevlar.upstream.releases import line_of, tested_version
 #: the adapter of the installed SGLang, such as ``v1_0``
 LINE = line_of(tested_version())
 IS_0_5 = LINE == "v0_5"
+IS_BEFORE_1_0_2 = IS_0_5 or tested_version() == "1.0.1"
 
 
 def only_on(line: str, reason: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(line != LINE, reason=NOT_APPLICABLE + reason)
+
+
+def needs_1_0_2(reason: str) -> pytest.MarkDecorator:
+    return pytest.mark.skipif(IS_BEFORE_1_0_2, reason=NOT_APPLICABLE + reason)
 
 
 needs_checkpoints = only_on("v1_0", "sliding windows and recurrent states are replicated from SGLang 1.0 on")

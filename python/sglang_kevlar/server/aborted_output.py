@@ -24,6 +24,7 @@ _PER_TOKEN_FIELDS = (
     "output_token_ids_logprobs",
     "output_token_sampling_mask",
     "output_token_sampling_logprobs",
+    "output_sampling_mask_logprobs",
 )
 
 

@@ -138,14 +138,19 @@ async def _converted(serving: Any, request: Any, raw_request: Any) -> Any:
     """A copy of ``serving`` that has cached the validation and conversion of this request, or their error."""
     problem = serving._validate_request(request)
     cached = copy.copy(serving)
-    cached._validate_request = lambda *_: problem
+    cached._validate_request = _cached_for(request, problem, serving._validate_request)
     if not problem:
+        convert = serving._convert_to_internal_request
         try:
-            conversion = serving._convert_to_internal_request(request, raw_request)
-            cached._convert_to_internal_request = lambda *_: conversion
+            cached._convert_to_internal_request = _cached_for(request, convert(request, raw_request), convert)
         except Exception as error:
             cached._convert_to_internal_request = _raises_once(error)
     return cached
+
+
+def _cached_for(request: Any, result: Any, method: Callable[..., Any]) -> Callable[..., Any]:
+    """``method`` with a known result for ``request``. A chat with web search makes another request for each turn."""
+    return lambda given, *args: result if given is request else method(given, *args)
 
 
 async def _tokenize(original: Method, serving: Any, adapted: Any, request: Any, raw_request: Any) -> Any:

@@ -23,8 +23,7 @@ logger = logging.getLogger(__name__)
 #: SGLang's routes that we replace: path -> name of the endpoint function
 HEALTH_ROUTES = {"/ready": "ready", "/health": "health_generate", "/health_generate": "health_generate"}
 
-#: likewise for the routes that report the server's flags; and the flags that are secret
-_SERVER_INFO_ROUTES = {"/server_info": "server_info", "/get_server_info": "get_server_info"}
+#: the flags that /server_info must not show
 _SECRET_FLAGS = ("api_key", "admin_api_key", "ssl_keyfile_password")
 
 
@@ -128,7 +127,7 @@ def patch_server_info(app: FastAPI, ranks: Callable[[], int], limits: ContextLim
     SGLang reports all flags, including the admin key, to any client that may call the route. Trainers size their
     process group for weight updates by ``num_gpus``; without that field they would count the ranks of only one group.
     """
-    wrap_routes(app, _SERVER_INFO_ROUTES, lambda endpoint: _redacting(endpoint, ranks, limits))
+    wrap_routes(app, http_api.SERVER_INFO_ROUTES, lambda endpoint: _redacting(endpoint, ranks, limits))
 
 
 def _redacting(endpoint: Any, ranks: Callable[[], int], limits: ContextLimits) -> Callable[..., Awaitable[Any]]:

@@ -1,6 +1,6 @@
 """Formats errors as the clients of each endpoint expect them, as a response or as an event in a stream.
 
-The formats are SGLang's. Responses follow `http_server.validation_exception_handler` and
+The formats are SGLang's. Responses follow `http_server`'s exception handlers and
 `OpenAIServingBase.create_error_response`. Events follow `create_streaming_error_response`, `/generate`,
 `AnthropicServing` and `OpenAIServingResponses`. Ollama has its own `{"error": ...}`. SGLang puts the fields of an error
 response at the top level. We add OpenAI's ``error`` object beside them, because OpenAI's Node client reads nothing

@@ -26,10 +26,7 @@ def install(replicas: int) -> None:
             args = resolving_view(server_args)
             events = KVEventsConfig.from_cli(args.kv_events_config)
             load, _ = resolve_load_pub_range(
-                kv_endpoint=events.endpoint,
-                replay_endpoint=events.replay_endpoint,
-                dp_size=replicas,
-                load_publish_endpoint=args.load_publish_endpoint,
+                dp_size=replicas, load_publish_endpoint=args.load_publish_endpoint, **http_api.event_endpoints(events)
             )
             if load is not None:
                 described["load_endpoint_port_base"] = load[1]

@@ -119,9 +119,9 @@ class LargeBatches(frontend_api.TokenizerManager):
         # With batch tokenization, SGLang sends all prompts in one loop iteration; without it, one at a time.
         return batch_size <= CHUNK_SIZE and bool(super()._should_use_batch_tokenization(batch_size, requests))
 
-    async def _send_one_request(self, tokenized_obj: Any) -> None:
+    async def _send_one_request(self, tokenized_obj: Any, **options: Any) -> None:
         await _limiter.passed()
-        await super()._send_one_request(tokenized_obj)
+        await super()._send_one_request(tokenized_obj, **options)
 
     async def _collect_batch_responses(self, generators: Sequence[AsyncGenerator[Any]]) -> list[Any]:
         tasks: list[asyncio.Task[Any]] = []

@@ -34,13 +34,14 @@ from sglang.srt.managers.mm_utils import ShmPointerMMData
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
+from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.server.media_queue import MediaQueue
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.server.preprocessing import Preprocessing, PreprocessingTimeoutError
 from sglang_kevlar.server.thread_pools import replace_stuck_threads
 from sglang_kevlar.upstream import media_features
-from sglang_kevlar.upstream.adapter import flags_api
+from sglang_kevlar.upstream.adapter import flags_api, frontend_api
 
 #: the share of this process's file descriptors that features may take; connections need the others
 DESCRIPTOR_SHARE = 0.25
@@ -315,12 +316,18 @@ def _store(work: list[tuple[Inputs, dict[int, RetainedTensor]]]) -> None:
 
 
 def for_attempt(inputs: Inputs, by_value: bool) -> Inputs:
-    """The inputs for the next attempt. The retained ``inputs`` must exist until the group has opened them."""
+    """The inputs for the next attempt. The retained ``inputs`` must exist until the group has opened them.
+
+    ``by_value``: for a group on another host. Raises CannotSendError.
+    """
     inputs = copy.copy(inputs)
     inputs.mm_items = [copy.copy(item) for item in inputs.mm_items]
     for item in inputs.mm_items:
         _exchange(item, functools.partial(_given, item.hash, by_value))
-    return inputs
+    try:
+        return inputs if by_value else frontend_api.encoded_media(inputs)
+    except TypeError as error:
+        raise CannotSendError(f"SGLang cannot send its images, video or audio to a scheduler: {error}") from error
 
 
 def _given(item_hash: int | None, by_value: bool, value: Any) -> Any:

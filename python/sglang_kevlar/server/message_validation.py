@@ -3,7 +3,7 @@
 SGLang validates few client values: `regex: 5` and `top_k: 10**30` pass. A value that cannot be encoded would raise when
 the request is sent, perhaps during a failover. A value of the wrong type crashes the scheduler that receives it, and
 after a failover the next one: either when the message is decoded (msgpack), or when the value is first used (pickle,
-SGLang's default).
+SGLang's default for text models).
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang.srt.utils.msgpack_utils import dec_hook, enc_hook, ext_hook
 
 from sglang_kevlar.core.failure import InvalidRequestError
+from sglang_kevlar.upstream.adapter import frontend_api
 
 #: Schedulers put these sampling parameters into int32 tensors, and a number that does not fit raises an error there.
 _INT32 = ("top_k", "min_new_tokens")
@@ -59,7 +60,7 @@ def check_request(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInpu
             message.return_logprob = bool(message.return_logprob)
         if io_struct._USE_PICKLE_IPC:
             _check_types(message)
-        else:
+        if not frontend_api.pickles_messages():
             bare = copy.copy(message)
             bare.mm_inputs = None  # holds objects that are local to this process (`server.media`)
             check_message(bare)
@@ -95,8 +96,12 @@ def _check_positions(name: str, positions: list[int], message: Any) -> None:
 def check_message(message: Any) -> None:
     """Raise InvalidRequestError if the message cannot be encoded and decoded, with the codec that both processes
     use."""
+    _check_encoding(message, frontend_api.pickles_messages())
+
+
+def _check_encoding(message: Any, is_pickled: bool) -> None:
     try:
-        if io_struct._USE_PICKLE_IPC:
+        if is_pickled:
             pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
         else:
             io_struct.msgpack_decode(io_struct.msgpack_encode(message))
@@ -110,7 +115,7 @@ def printable(text: str) -> str:
 
 
 def _check_types(message: Any) -> None:
-    """Like `check_message`, for a request that will be pickled. Fields that may then hold any object are left out."""
+    """Like `check_message`, but as lax as a pickle. Fields that may then hold any object are left out."""
     bare = copy.copy(message)
     bare.time_stats = bare.mm_inputs = bare.positional_embed_overrides = None
     sampling = bare.sampling_params
@@ -119,7 +124,7 @@ def _check_types(message: Any) -> None:
         nested = sampling.custom_params
         for _ in range(_RECURSION_HEADROOM):
             nested = [nested]
-        check_message(nested)
+        _check_encoding(nested, is_pickled=True)
         sampling.custom_params = None
         if isinstance(sampling.logit_bias, dict):
             sampling.logit_bias = {str(token): bias for token, bias in sampling.logit_bias.items()}

@@ -332,6 +332,13 @@ async def _internal_error(request: Request, error: Exception) -> Response:
     return refusal(request.scope, Failure(500, "Internal Server Error", "invalid"))
 
 
+async def _closing_internal_error(request: Request, error: Exception) -> Response:
+    """Also says that uvicorn closes the connection, as SGLang's own handler does. A proxy might otherwise reuse it."""
+    response = await _internal_error(request, error)
+    response.headers["Connection"] = "close"
+    return response
+
+
 def install(app: Any, plugins: Sequence[ServerPlugin] = ()) -> None:
     """Add the middleware to SGLang's app. Call before the app serves.
 
@@ -351,7 +358,8 @@ def install(app: Any, plugins: Sequence[ServerPlugin] = ()) -> None:
     app.router.routes.sort(key=lambda route: route not in routes)
     if app.middleware_stack is not None:
         raise RuntimeError("the HTTP app is already serving: no middleware can be added")
-    app.add_exception_handler(Exception, _internal_error)
+    has_own_handler = Exception in app.exception_handlers
+    app.add_exception_handler(Exception, _closing_internal_error if has_own_handler else _internal_error)
     misread = app.exception_handlers[RequestValidationError]
     app.add_exception_handler(RequestValidationError, client_errors.with_short_errors(misread))
     client_errors.record_500_causes()

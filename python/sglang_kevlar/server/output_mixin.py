@@ -9,7 +9,7 @@ from functools import cached_property
 from operator import length_hint
 from typing import Any, TypeAlias
 
-from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, GenerateReqInput
+from sglang.srt.managers.io_struct import AbortReq, BatchEmbeddingOutput, BatchStrOutput, GenerateReqInput
 from sglang.srt.managers.tokenizer_manager import ReqState
 from sglang.srt.runtime_context import get_observability
 from sglang.srt.utils.weight_versions import WeightVersionSpan
@@ -26,7 +26,7 @@ from sglang_kevlar.server.output_processor import SKIPPED_RID
 from sglang_kevlar.server.plugin import Rollout
 from sglang_kevlar.server.response_sink import BatchOutput, ResponseSink
 from sglang_kevlar.server.tracing import redirect_span
-from sglang_kevlar.upstream.adapter import frontend_api
+from sglang_kevlar.upstream.adapter import detokenizer_api, frontend_api
 from sglang_kevlar.upstream.state import unlisted_attributes
 
 logger = logging.getLogger(__name__)
@@ -116,6 +116,8 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
             batch.customized_info = {}
         if not isinstance(batch, BatchEmbeddingOutput) and any(batch.reasoning_tokens or ()):
             self._note_reasoning(rids, batch.reasoning_tokens)
+        if isinstance(batch, BatchStrOutput) and any(batch.finished_reasons):
+            self._trim_matches(batch, states)
         while True:
             batch.rids = rows = _Rows(rids)
             try:
@@ -131,6 +133,18 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
                     self.rid_to_state.setdefault(rids[failed], state)  # SGLang forgets a request at its last output
                 self.failover.dispatcher.fail(rids[failed], error)
                 rids = [SKIPPED_RID] * (failed + 1) + rids[failed + 1 :]
+
+    def _trim_matches(self, batch: BatchStrOutput, states: list[ReqState | None]) -> None:
+        """Cut responses at the match of their ``stop_regex``, which may begin in the text of an earlier output."""
+        for row, (reason, state) in enumerate(zip(batch.finished_reasons, states, strict=True)):
+            if state is None or reason is None or not detokenizer_api.has_untrimmed_match(reason):
+                continue
+            params = self.failover.dispatcher.in_flight[batch.rids[row]].message.sampling_params
+            earlier = state.get_text()
+            text = detokenizer_api.trim_match(earlier + batch.output_strs[row], reason, params.no_stop_trim)
+            batch.output_strs[row] = text[len(earlier) :]
+            if not state.obj.stream:  # a stream's client has the earlier text, as it has with SGLang
+                state.text = text[: len(earlier)]
 
     def _note_reasoning(self, rids: list[str], counts: list[int]) -> None:
         """SGLang does not keep these counts, which `aborted_output` needs."""

@@ -10,8 +10,8 @@ from typing import Any
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-#: This path says whether this frontend takes requests, even when no group serves. It begins with /ready, so SGLang's
-#: key check lets it through, and --admin-port leaves it on the clients' port.
+#: This path says whether this frontend takes requests, even when no group serves. SGLang's key check lets it
+#: through (`http_api`), and --admin-port leaves it on the clients' port.
 FRONTEND_READY = "/ready/frontend"
 
 _SAME = {"/liveness": FRONTEND_READY, "/readiness": "/ready"}

@@ -429,17 +429,18 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         if self.calls.submitted(call, request.rid, state):
             self.failover.abort(AbortReq(rid=request.rid))
 
-    def abort_request(self, rid: str = "", abort_all: bool = False) -> None:
+    def abort_request(self, rid: str = "", abort_all: bool = False, **options: bool) -> None:
         if probed_group.get() is not None and rid.startswith(HEALTH_PROBE_PREFIX):
             self.failover.abort(AbortReq(rid=rid))  # SGLang would count the health probe as an aborted request
             return
         # The requests of a batch, or of a call with `n` > 1, have other ids than the one that the client gave.
-        abort_one = super().abort_request
-        for sub_rid in [] if abort_all else self.calls.abort(rid, self.rid_to_state):
+        abort_one = partial(super().abort_request, **options)
+        is_for_call = not (abort_all or options.get("exact_match"))
+        for sub_rid in self.calls.abort(rid, self.rid_to_state) if is_for_call else []:
             endings.enter(partial(abort_one, sub_rid))
         abort_one(rid, abort_all)
 
-    def create_abort_task(self, obj: Any) -> None:
+    def create_abort_task(self, obj: Any, **_: Any) -> None:
         """Not needed: `OutcomeMiddleware` ends a stream when its client disconnects."""
 
     async def _handle_abort_finish_reason(self, out: Json, state: ReqState, is_stream: bool) -> Json | None:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
+from tokenizers import Tokenizer
 from transformers import PreTrainedTokenizerFast
 
 from sglang_kevlar.server import preprocessing
@@ -72,6 +73,11 @@ class _IdsOnly:
 
     def __init__(self, backend: Any) -> None:
         vars(self)["_backend"] = backend
+
+    @classmethod
+    def from_str(cls, json: str) -> _IdsOnly:
+        """SGLang copies the Rust object through its class."""
+        return cls(Tokenizer.from_str(json))
 
     def encode_batch(self, texts: list[Any], *args: Any, **kwargs: Any) -> list[Any]:
         encodings: list[Any] = self._backend.encode_batch_fast(texts, *args, **kwargs)

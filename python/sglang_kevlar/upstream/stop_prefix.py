@@ -29,9 +29,11 @@ def should_hold_back_text(_original: Callable[[Req], bool], req: Req) -> bool:
     """
     params = req.sampling_params
     stops = [stop for stop in (*params.stop_strs, *params.stop_regex_strs) if stop]
-    if not stops:
+    # The tail is empty while the request reasons, with `ignore_stop_in_reasoning`.
+    tail_length = req._stop_match_tail_len(1) if stops else 0
+    if tail_length <= 0:
         return False
-    tokens = req.output_ids[-req._stop_match_tail_len(1) :]
+    tokens = req.output_ids[-tail_length:]
     text = req.tokenizer.decode(tokens)
     for _ in range(_MAX_CONTINUATION_BYTES):
         if not text.startswith(_REPLACEMENT_CHARACTER) or _ends_with_stop_prefix(text, stops):

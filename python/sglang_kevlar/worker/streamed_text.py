@@ -20,6 +20,8 @@ from sglang_kevlar.upstream.adapter import detokenizer_api
 
 #: Decoders emit this for invalid bytes, and for the bytes of an incomplete character.
 _REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
+#: A longer run of tokens without text, such as padding under ``ignore_eos``, is dropped. Each step would decode it.
+_MAX_TOKENS_WITHOUT_TEXT = 16
 
 
 class TextDetokenizer(detokenizer_api.Detokenizer):
@@ -66,6 +68,8 @@ class TextDetokenizer(detokenizer_api.Detokenizer):
             elif new and not new.endswith(_REPLACEMENT):
                 _mark_sent(states[row])
                 texts[row] = new
+            elif text == before and not text.endswith(_REPLACEMENT):
+                _drop_long_run(states[row])
         return texts
 
     def _trimmed(self, output: Any, state: Any, reason: Any) -> Any:
@@ -85,6 +89,12 @@ def _mark_sent(state: Any) -> None:
     """The tokens whose text was just sent stay as context, because some decoders treat the first token specially."""
     del state.decode_ids[: state.read_offset]
     state.read_offset = len(state.decode_ids)
+
+
+def _drop_long_run(state: Any) -> None:
+    """The unsent tokens have no text. The context before them stays."""
+    if len(state.decode_ids) - state.read_offset > _MAX_TOKENS_WITHOUT_TEXT:
+        del state.decode_ids[state.read_offset :]
 
 
 class TokenTextCache:

@@ -27,7 +27,7 @@ from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.config.cli import KevlarArgs
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.server.in_flight import SglangRequest
-from sglang_kevlar.upstream.adapter import outputs_api
+from sglang_kevlar.upstream.adapter import detokenizer_api, outputs_api
 from sglang_kevlar.worker.streamed_text import TextDetokenizer
 
 #: tokens of our own tokenizers, besides bytes
@@ -99,8 +99,8 @@ class GroupRequest:
         self.req.output_ids = array("q", delivered)
         self.req.send_token_offset = len(delivered)
 
-    def say(self, token: int, last: bool) -> tuple[list[int], str, bool] | None:
-        """Return the new tokens, the new text, and whether the request finished."""
+    def say(self, token: int, last: bool) -> tuple[list[int], str, dict[str, Any] | None] | None:
+        """Return the new tokens, the new text, and the finish reason."""
         self.req.output_ids.append(token)
         if last:
             self.req.sampling_params.max_new_tokens = len(self.req.output_ids)
@@ -111,7 +111,7 @@ class GroupRequest:
         if batch is None:
             return None
         text = self._detokenizer.handle_batch_token_id_out(batch).output_strs[0]
-        return list(outputs_api.tokens(batch, 0)), text, self.req.finished()
+        return list(outputs_api.tokens(batch, 0)), text, batch.finished_reasons[0]
 
 
 def _accumulator() -> _GenerationStreamAccumulator:
@@ -167,9 +167,13 @@ def client_text(
         position += 1
         if sent is None:
             continue
-        tokens, new, ended = sent
+        tokens, new, reason = sent
         text += request.new_text(new, text)
         journal.append_tokens(entry, tokens)
         delivered += len(tokens)
-        if ended:
-            return text
+        if reason is None:
+            continue
+        if detokenizer_api.has_untrimmed_match(reason):
+            text = detokenizer_api.trim_match(text, reason, sampling.get("no_stop_trim", False))
+        assert not any(name.startswith("_") for name in reason), "the client would see these"
+        return text

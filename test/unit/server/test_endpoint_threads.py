@@ -129,6 +129,19 @@ def test_long_conversations_are_rendered_in_a_thread(served: Any, path: str, str
         assert ends[0] in ours.text
 
 
+def test_later_turns_of_a_request_are_converted_anew() -> None:
+    """A chat with web search makes another request for each turn."""
+    from sglang_kevlar.server.endpoint_threads import _converted
+
+    converted: list[list[str]] = []
+    serving = SimpleNamespace(_validate_request=lambda _: None)
+    serving._convert_to_internal_request = lambda request, _: converted.append(request) or len(converted)
+    first, second = ["question"], ["question", "search results"]
+    cached = tokenizer_threads.finished(_converted, serving, first, None)
+    assert [cached._convert_to_internal_request(each, None) for each in (first, second)] == [1, 2]
+    assert converted == [first, second]
+
+
 def test_a_conversation_that_does_not_fit_gets_sglangs_error_message(served: Any) -> None:
     manager = served[1]
     manager.model_config.context_len = manager.max_req_input_len = 1000

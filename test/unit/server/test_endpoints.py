@@ -18,6 +18,7 @@ from sglang.srt.environ import envs  # noqa: E402
 from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 
 from kevlar_testing.event_loops import run_virtual  # noqa: E402
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_kevlar.core import clock  # noqa: E402
 from sglang_kevlar.core.context_limits import ContextLimits  # noqa: E402
 from sglang_kevlar.server import messages_key, middleware  # noqa: E402
@@ -386,7 +387,7 @@ def test_server_info_redacts_the_servers_keys() -> None:
     for endpoint in (server_info, get_server_info):
         app.add_api_route(f"/{endpoint.__name__}", endpoint, methods=["GET"])
     patch_server_info(app, lambda: 4, ContextLimits())
-    for answer in call(app, ("GET", "/server_info"), ("GET", "/get_server_info")):
+    for answer in call(app, *(("GET", path) for path in http_api.SERVER_INFO_ROUTES)):
         hidden = {**flags, "api_key": "***", "admin_api_key": "***"}
         assert answer.json() == {
             **hidden,
@@ -395,6 +396,27 @@ def test_server_info_redacts_the_servers_keys() -> None:
             "num_gpus": 4,
             "internal_states": [{**hidden, "env_vars": {"SGLANG_KEVLAR_ADMIN_API_KEY": "***"}}],
         }
+
+
+def test_every_route_of_sglang_that_shows_its_flags_is_redacted() -> None:
+    from sglang.srt.entrypoints.http_server import app
+
+    paths = {getattr(route, "path", "") for route in app.routes}
+    assert {path for path in paths if path.endswith("server_info")} == set(http_api.SERVER_INFO_ROUTES)
+
+
+@needs_1_0_2("older releases have no snapshot endpoint")
+def test_advertised_load_ports_avoid_the_snapshot_ports_of_all_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    from sglang.srt.entrypoints import server_utils
+
+    from sglang_kevlar.server import event_publishers
+
+    events = '{"publisher": "zmq", "endpoint": "tcp://*:5000", "snapshot_endpoint": "tcp://*:5002"}'
+    monkeypatch.setattr(server_utils, "describe_kv_events_publisher", lambda _: {})
+    monkeypatch.setattr(event_publishers, "resolving_view", lambda args: args)
+    event_publishers.install(replicas=2)
+    args = SimpleNamespace(kv_events_config=events, load_publish_endpoint="auto")
+    assert server_utils.describe_kv_events_publisher(args)["load_endpoint_port_base"] == 5004
 
 
 def test_changed_routes_fail_startup_and_nothing_is_removed() -> None:

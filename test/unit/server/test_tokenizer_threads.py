@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from kevlar_testing.event_loops import run_with_io
+from kevlar_testing.release_lines import only_on
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.server import thread_pools, tokenizer_threads
 from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer, TokenizerThreads, finished
@@ -180,3 +181,20 @@ def test_texts_that_never_return_hold_neither_the_threads_nor_their_capacity(mon
         run(threads, test)
     finally:
         returns.set()
+
+
+@only_on("v1_0", "older releases do not encode a prompt in segments")
+def test_prompt_segments_are_encoded_in_a_thread(tokenizer: Any) -> None:
+    from sglang.srt.entrypoints.openai.parallel_prompt_encode import _segment_encoder_for, encode_prompt_segments
+
+    manager, threads = Manager(tokenizer), TokenizerThreads(tokenizer)
+    segments, options = [TEXT, tokenizer.eos_token, "More words."], {"add_special_tokens": False}
+
+    def encode() -> Any:
+        assert _segment_encoder_for(manager.tokenizer) is not None
+        return encode_prompt_segments(manager.tokenizer, segments, options)
+
+    async def test() -> None:
+        assert await threads.run(encode, characters=len(TEXT)) == tokenizer.encode("".join(segments), **options)
+
+    run(threads, test)

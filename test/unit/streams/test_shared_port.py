@@ -19,7 +19,8 @@ import msgspec
 import pytest
 import uvloop
 from fastapi import HTTPException
-from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput, unwrap_from_pickle, wrap_as_pickle
+from sglang.srt.managers import io_struct
+from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 from sglang.srt.utils.auth import AuthLevel
 
 from kevlar_testing.fakes.actor_world import World, play
@@ -93,17 +94,17 @@ def test_each_frontend_gets_its_rows(whole: bool) -> None:
     """A batch that cannot be split goes to all of its frontends, which ignore the others' rows."""
     batch = str_batch(*((f"~{owner}~r", [owner], "t", None) for owner in (0, 1, 0)))
     if IS_0_5:
-        batch.time_stats = wrap_as_pickle(["a", "b", "c"])
+        batch.time_stats = io_struct.wrap_as_pickle(["a", "b", "c"])
     else:
         batch.request_stats = ["a", "b", "c"]  # each with its timings
     if whole:
-        batch.customized_info = wrap_as_pickle({"x": [1, 2, 3]})
+        batch.customized_info = {"x": [1, 2, 3]}
     parts = parts_of(batch, [frontend_of(rid) for rid in batch.rids])
     rows = {0: [0, 0], 1: [1]} if not whole else {0: [0, 1, 0], 1: [0, 1, 0]}
     assert {owner: [tokens[0] for tokens in tokens_of(part)] for owner, part in parts.items()} == rows
     times = {0: ["a", "c"], 1: ["b"]} if not whole else {0: ["a", "b", "c"], 1: ["a", "b", "c"]}
     for owner, part in parts.items():
-        assert (unwrap_from_pickle(part.time_stats) if IS_0_5 else part.request_stats) == times[owner]
+        assert (io_struct.unwrap_from_pickle(part.time_stats) if IS_0_5 else part.request_stats) == times[owner]
     assert parts_of(batch, [1, 1, 1]) == {1: batch}
     assert isinstance(outputs_api.tokens(batch, 0), array)
 

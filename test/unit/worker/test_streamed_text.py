@@ -106,6 +106,44 @@ def test_text_that_a_stop_string_removes_is_never_sent(tokenizers: dict[str, Any
         assert got == stock(tokenizer, prompt, answer, **sampling), (seed, journey, sampling)
 
 
+@pytest.mark.parametrize("no_stop_trim", [False, True])
+@pytest.mark.parametrize("kind", KINDS)
+def test_regex_match_over_several_steps_gives_sglangs_text(
+    tokenizers: dict[str, Any], kind: str, no_stop_trim: bool
+) -> None:
+    tokenizer = tokenizers[kind]
+    prompt, answer = tokens_of(tokenizer, "Say: "), tokens_of(tokenizer, "a the 1-2-3 the end")
+    sampling = {"stop_regex": [r"\d-\d-\d t"], "no_stop_trim": no_stop_trim}
+    expected = stock(tokenizer, prompt, answer, **sampling)
+    for interval in (1, 2, 8):
+        for move in range(len(answer)):
+            assert client_text(TextDetokenizer, tokenizer, prompt, answer, interval, [move], **sampling) == expected
+
+
+def test_long_run_of_skipped_tokens_is_not_decoded_in_every_step(tokenizers: dict[str, Any]) -> None:
+    tokenizer = tokenizers["byte-level"]
+    prompt, word = tokens_of(tokenizer, "Say: "), tokens_of(tokenizer, " the")
+    answer, lengths = [*word, *[tokenizer.eos_token_id] * 100, *word], [0]
+
+    class Measuring(TextDetokenizer):
+        def _decode(self, rows: list[list[int]], *options: Any) -> list[str]:
+            lengths.extend(map(len, rows))
+            return super()._decode(rows, *options)
+
+    assert client_text(Measuring, tokenizer, prompt, answer, 1, ignore_eos=True) == " the the"
+    assert max(lengths) < 30
+
+
+def test_nothing_is_held_back_while_stops_do_not_count(tokenizers: dict[str, Any]) -> None:
+    """SGLang's tail is empty during reasoning, with ``ignore_stop_in_reasoning``."""
+    tokenizer = tokenizers["byte-level"]
+    delivered = tokens_of(tokenizer, "the end")
+    req = GroupRequest(detokenized.detokenizer(TextDetokenizer, tokenizer), [5], {"stop": "end"}, 1, delivered).req
+    assert req.check_match_stop_str_prefix()
+    req._stop_match_tail_len = lambda _: 0
+    assert not req.check_match_stop_str_prefix()
+
+
 def test_upstream_repeats_characters_in_steps_of_several_tokens(tokenizers: dict[str, Any]) -> None:
     """When this fails, SGLang may have fixed the bug, and `worker.streamed_text` may have become unnecessary."""
     tokenizer = tokenizers["byte-level"]

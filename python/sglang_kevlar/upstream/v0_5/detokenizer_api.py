@@ -9,6 +9,14 @@ from typing import Any, NamedTuple
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 
 
+def has_untrimmed_match(reason: dict[str, Any]) -> bool:
+    return False
+
+
+def trim_match(text: str, reason: dict[str, Any], no_stop_trim: bool) -> str:
+    return text
+
+
 class _Header(NamedTuple):
     skip_special_tokens: bool
     spaces_between_special_tokens: bool

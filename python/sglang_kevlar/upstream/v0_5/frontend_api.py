@@ -8,7 +8,7 @@ from typing import Any
 
 from sglang.srt.entrypoints import engine
 from sglang.srt.entrypoints.openai.protocol import ResponsesRequest
-from sglang.srt.managers import tokenizer_manager
+from sglang.srt.managers import io_struct, tokenizer_manager
 
 tokenizer_manager._REQUEST_STATE_WAIT_TIMEOUT = None
 
@@ -24,6 +24,14 @@ class Engine(engine.Engine):  # type: ignore[misc]
 
     def _serialize_tensors_per_rank(self, tensors: Any, load_format: str | None) -> list[bytes]:
         return self.serialize_tensors_per_rank(tensors, load_format)
+
+
+def pickles_messages() -> bool:
+    return bool(io_struct._USE_PICKLE_IPC)
+
+
+def encoded_media(inputs: Any) -> Any:
+    return inputs
 
 
 def tensor_readers(tp_size: int, pp_size: int) -> int:

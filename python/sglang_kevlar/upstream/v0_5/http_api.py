@@ -15,6 +15,7 @@ HTTP_METRICS_MODULE = "sglang.srt.utils.common" if IS_0_5_21 else "sglang.srt.ob
 SAGEMAKER_ENDPOINT = "sagemaker_chat_completions"
 #: A batch of embeddings needs a list of rids.
 PATHS_WITHOUT_RID = ("/v1/messages", "/api/chat", "/api/generate")
+SERVER_INFO_ROUTES = {"/server_info": "server_info", "/get_server_info": "get_server_info"}
 
 _forced_paths: set[str] = set()
 
@@ -43,3 +44,7 @@ def keep_key_check_outermost(app: Any) -> None:
 
 def check_keys(app: Any, api_key: str | None, admin_api_key: str | None) -> None:
     auth.add_api_key_middleware(app, api_key=api_key, admin_api_key=admin_api_key)
+
+
+def event_endpoints(events: Any) -> dict[str, str | None]:
+    return {"kv_endpoint": events.endpoint, "replay_endpoint": events.replay_endpoint}

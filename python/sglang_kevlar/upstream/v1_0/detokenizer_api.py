@@ -9,6 +9,24 @@ from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 
 from sglang_kevlar.upstream.v1_0.outputs_api import tokens
 
+#: Entries of a finish reason that are not for clients: the text that a ``stop_regex`` has matched, and the number of
+#: characters after a match. SGLang 1.0.1 has neither.
+_MATCHED_TEXT = "_trim_str"
+_LENGTH_AFTER_MATCH = "_trim_suffix_len"
+
+
+def has_untrimmed_match(reason: dict[str, Any]) -> bool:
+    """Whether the text of a request that has finished for this reason still needs `trim_match`."""
+    return _MATCHED_TEXT in reason
+
+
+def trim_match(text: str, reason: dict[str, Any], no_stop_trim: bool) -> str:
+    """The whole text of a response, cut at the match of its ``stop_regex``. Also makes ``reason`` fit for clients."""
+    trimmed: str = DetokenizerManager.trim_matched_stop(None, text, reason, no_stop_trim)
+    del reason[_MATCHED_TEXT]
+    reason.pop(_LENGTH_AFTER_MATCH, None)
+    return trimmed
+
 
 class Detokenizer(DetokenizerManager):  # type: ignore[misc]
     def new_texts(self, states: Sequence[Any], reasons: Sequence[Any]) -> list[str]:
@@ -23,6 +41,11 @@ class Detokenizer(DetokenizerManager):  # type: ignore[misc]
         The method may change the first two. The text of a resumed request begins at its first output token.
         """
         raise NotImplementedError
+
+    def trim_matched_stop(self, output: Any, finished_reason: Any, no_stop_trim: bool) -> Any:
+        if finished_reason and has_untrimmed_match(finished_reason):
+            return output  # the match may begin in text that was sent, which only the frontend has
+        return super().trim_matched_stop(output, finished_reason, no_stop_trim)
 
     def _update_detokenize_states(self, recv_obj: Any) -> list[Any]:
         # SGLang puts the delivered tokens of a resumed request into the header as context. But the frontend compares
@@ -39,7 +62,10 @@ class Detokenizer(DetokenizerManager):  # type: ignore[misc]
         return super()._update_detokenize_states(recv_obj)
 
     def _decode_batch_token_id_output(self, recv_obj: Any, states: list[Any]) -> list[str]:
+        texts = self.new_texts(states, recv_obj.finished_reasons)
         for rid, reason in zip(recv_obj.rids, recv_obj.finished_reasons, strict=True):
             if reason is not None:
                 self.detokenize_state_table.release(rid)
-        return self.new_texts(states, recv_obj.finished_reasons)
+                if not has_untrimmed_match(reason):
+                    reason.pop(_LENGTH_AFTER_MATCH, None)
+        return texts

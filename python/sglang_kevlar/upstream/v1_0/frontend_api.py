@@ -6,11 +6,15 @@ import functools
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from sglang.srt import runtime_context
 from sglang.srt.entrypoints import engine
-from sglang.srt.managers import tokenizer_control_mixin, tokenizer_manager
+from sglang.srt.managers import io_struct, tokenizer_control_mixin, tokenizer_manager
+from sglang.srt.managers.req_types import MultimodalProcessorOutput
 from sglang.srt.managers.utils import get_input_length_error
 from sglang.srt.runtime_context import get_parallel
+from sglang.srt.utils import msgpack_utils
 
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
 from sglang_kevlar.upstream.v1_0.removed_options import current_generate_arguments
 
 # SGLang wakes every waiting request every few seconds to poll for a client disconnect, so ten thousand requests would
@@ -28,9 +32,49 @@ def _check_payloads_of_all_groups(payloads: list[bytes]) -> None:
 
 tokenizer_control_mixin.check_one_payload_per_engine_rank = _check_payloads_of_all_groups
 
+#: A file in /dev/shm can be read only once, so a request that points to one could not fail over.
+_WITHOUT_SHM = {} if is_1_0_1() else {"force_inline_shm": True}
+_MEDIA_NEEDS_MSGPACK = not is_1_0_1()
+
+
+def pickles_messages() -> bool:
+    """Whether SGLang's sockets pickle. Otherwise they use msgpack, as they always do with a multimodal model."""
+    return bool(io_struct._USE_PICKLE_IPC) and not (_MEDIA_NEEDS_MSGPACK and runtime_context.uses_multimodal_ipc())
+
+
+def encoded_media(inputs: Any) -> Any:
+    """A request's multimodal inputs as a scheduler's socket takes them. Raises TypeError for an unsupported value."""
+    if _MEDIA_NEEDS_MSGPACK and not pickles_messages():
+        return inputs.map_object_fields(msgpack_utils.encode_object_values)
+    return inputs
+
+
+def _leave_media_unencoded() -> None:
+    """Stop SGLang from encoding a request's multimodal inputs in this process. A second call does nothing.
+
+    The frontend retains them as objects, and encodes them for each attempt (`encoded_media`).
+    """
+    encode = io_struct.encode_object_fields
+    if hasattr(encode, "__wrapped__"):
+        return
+
+    @functools.wraps(encode)
+    def encode_object_fields(value: Any) -> Any:
+        return value if isinstance(value, MultimodalProcessorOutput) else encode(value)
+
+    io_struct.encode_object_fields = encode_object_fields
+
 
 class TokenizerManager(tokenizer_manager.TokenizerManager):  # type: ignore[misc]
-    """SGLang's tokenizer manager, without its polling for client disconnects."""
+    """SGLang's tokenizer manager, without its polling for client disconnects, and without its use of /dev/shm."""
+
+    def init_shm_feature_writer(self) -> None:
+        """`server.media` stores the features and limits their memory instead. SGLang 1.0.1 does not call this."""
+        self.shm_feature_writer = self._mm_shm_sender_cache = None
+        _leave_media_unencoded()
+
+    async def _send_one_request(self, tokenized_obj: Any, **options: Any) -> None:
+        await super()._send_one_request(tokenized_obj, **options | _WITHOUT_SHM)
 
     def collect_token_metrics(self, state: Any, output: Any) -> None:
         """Count the only row of ``output``, which does not end the request, in SGLang's metrics."""

@@ -12,6 +12,7 @@ from sglang.srt.utils import auth
 from sglang.srt.utils.auth import AuthLevel
 
 from sglang_kevlar.upstream.releases import UpstreamMismatchError, how_to_install
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
 
 #: the module whose ``describe_kv_events_publisher`` is called for ``/server_info``
 SERVER_INFO_MODULE = "sglang.srt.entrypoints.server_utils"
@@ -22,6 +23,14 @@ SAGEMAKER_ENDPOINT = "sagemaker_invocations"
 #: the routes whose responses do not show SGLang's ``rid``, and whose requests take one string for it
 PATHS_WITHOUT_RID: tuple[str, ...] = ("/v1/messages", "/api/chat", "/api/generate")
 PATHS_WITHOUT_RID += ("/v1/embeddings", "/v1/rerank", "/v1/score", "/v1/classify")
+#: the routes that report the server's flags: path -> name of the endpoint function
+SERVER_INFO_ROUTES = {"/server_info": "server_info"}
+
+if is_1_0_1():
+    SERVER_INFO_ROUTES["/get_server_info"] = "get_server_info"
+else:
+    # Probes send no key. SGLang 1.0.1 needs none below /ready, and later releases list each path.
+    auth.PROBE_PATHS |= {"/ready/frontend"}
 
 #: the paths that were ``ADMIN_FORCE`` before `take_over_admin_rule`
 _forced_paths: set[str] = set()
@@ -77,3 +86,9 @@ def keep_key_check_outermost(app: Any) -> None:
 def check_keys(app: Any, api_key: str | None, admin_api_key: str | None) -> None:
     """Add SGLang's key check to an application that is not SGLang's own."""
     auth.add_api_key_middleware(app, get_keys=lambda: (api_key, admin_api_key))
+
+
+def event_endpoints(events: Any) -> dict[str, str | None]:
+    """The addresses in a ``KVEventsConfig`` that the load's ports avoid, as arguments of ``resolve_load_pub_range``."""
+    endpoints = {"kv_endpoint": events.endpoint, "replay_endpoint": events.replay_endpoint}
+    return endpoints if is_1_0_1() else {**endpoints, "snapshot_endpoint": events.snapshot_endpoint}

@@ -42,12 +42,12 @@ def is_streamed(request: Any) -> bool:
 
 
 def has_time_stats(message: Any) -> bool:
-    """SGLang pickles this field."""
+    """SGLang may pickle this field."""
     return getattr(message, "time_stats", None) is not None
 
 
 def has_customized_info(message: Any) -> bool:
-    """SGLang pickles this field, too."""
+    """SGLang may pickle this field, too."""
     return getattr(message, "customized_info", None) is not None
 
 
