@@ -34,6 +34,7 @@ def install() -> None:
     replace(metadata_kernel, _init_compressed_attn_metadata_triton=compressor.metadata)
 
     backend = deepseek_v4_backend.DeepseekV4AttnBackend
+    backend._prefer_sparse_prefill = property(returning(False), returning(None))  # that prefill has no stand-in
     pin(backend.__init__)  # sets the next two only with CUDA
     backend._flash_mla_with_kvcache, backend._swa_interleaved = staticmethod(_attend), False
     replace(
@@ -95,12 +96,16 @@ def _prepare_query(q_input, q_output, eps, freqs_cis, positions):
     q_output.copy_(_rotated(_normalized(q_input, eps), freqs_cis, positions))
 
 
-def _prepare_index_query(q_input, weight, weight_scale, freqs_cis, positions):
+def _prepare_index_query(q_input, weight, weight_scale, freqs_cis, positions, bf16_output=False):
+    assert not bf16_output
     q, scales = quantize(hadamard(_rotated(q_input, freqs_cis, positions)), INDEX_DIM)
     return q, weight.float().unsqueeze(-1) * weight_scale * scales
 
 
-def _store_window(kv, kv_weight, eps, freqs_cis, positions, out_loc, kvcache, page_size, layout=None, q=None):
+def _store_window(
+    kv, kv_weight, eps, freqs_cis, positions, out_loc, kvcache, page_size, layout=None, q=None, bf16_store=False
+):
+    assert not bf16_store
     _store(kvcache, page_size, out_loc, _rotated(_normalized(kv, eps, kv_weight), freqs_cis, positions))
 
 

@@ -18,6 +18,7 @@ from sglang.srt.speculative import draft_worker_common
 from sglang.srt.speculative.dflash_info import DFlashVerifyInput
 
 from kevlar_testing.e2e import hybrid_drafts
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2
 from kevlar_testing.stand_ins.patching import assign, replace, returning, rewrite, swap
 from sglang_cpu import recurrent, speculation, state_space
 from sglang_cpu.platform import TorchCpuPlatform
@@ -46,8 +47,9 @@ def _allow_block_drafts() -> None:
     TorchCpuPlatform.get_default_speculative_draft_attention_backend = returning(_BACKEND)
     choices = [*draft_worker_common.DRAFT_ATTENTION_BACKEND_CHOICES, _BACKEND]
     assign(draft_worker_common, DRAFT_ATTENTION_BACKEND_CHOICES=choices)
-    rewrite(speculative_hook._handle_dspark, {'("cuda", "npu", "xpu")': '("cpu",)'})
-    rewrite(speculative_hook._handle_dfly, {'startswith("cuda")': 'startswith("cpu")'})
+    if IS_BEFORE_1_0_2:  # later releases ask the platform
+        rewrite(speculative_hook._handle_dspark, {'("cuda", "npu", "xpu")': '("cpu",)'})
+        rewrite(speculative_hook._handle_dfly, {'startswith("cuda")': 'startswith("cpu")'})
     DFlashVerifyInput.tree_topk = 1  # tells torch_native that a block of drafts is a chain
     # Triton's interpreter can run these fused kernels, but the torch paths are faster.
     rewrite(dflash.DFlashAttention.forward, {"self.use_table_qk_norm_rope": "False"})

@@ -90,7 +90,9 @@ def _pack_latents(k_nope, k_rope, group_size=128, scale_ue8m0=False):
     return packed.unsqueeze(1), k_rope.contiguous().view(torch.uint8).unsqueeze(1)
 
 
-def _unpack_latents(quant_k_cache, page_table_1_flattened, group_size=128):
+def _unpack_latents(quant_k_cache, page_table_1_flattened, group_size=128, allow_negative_slots=False):
+    if allow_negative_slots:
+        page_table_1_flattened = page_table_1_flattened.clamp(min=0)
     rows = quant_k_cache.view(torch.uint8).view(-1, sum(_FP8_ROW))[page_table_1_flattened.long()]
     values, scales, rotary = (part.contiguous() for part in rows.split(_FP8_ROW, -1))
     latents = values.view(FP8).float() * scales.view(torch.float32).repeat_interleave(group_size, -1)

@@ -89,6 +89,7 @@ class _Drafts:
         self._states: dict[int, list[list[torch.Tensor]]] = {}
 
     def verify(self, **options):
+        assert not options.get("inplace_single_step")
         output, states = _verify(**options)
         if options.get("cache_ring"):
             torch.testing.assert_close(self._own_verify(None, **options), output)

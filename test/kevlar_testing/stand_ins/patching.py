@@ -1,7 +1,8 @@
 """Puts stand-ins in place, and fails if SGLang's function is no longer the one for which a stand-in was written.
 
-``fingerprints.json`` has a hash of each function's source, including its signature. After an upgrade of SGLang, compare
-each function that an error names with its stand-in, and run the test once with the variable `RECORD` set.
+``fingerprints.json`` has the hashes of each function's known sources, including its signature. After an upgrade of
+SGLang, compare each function that an error names with its stand-in, and run the test once with the variable `RECORD`
+set.
 """
 
 from __future__ import annotations
@@ -29,16 +30,17 @@ class StaleStandInError(Exception):
 
 
 def pin(*functions: Any) -> None:
-    """Raise StaleStandInError unless each function has its recorded source."""
+    """Raise StaleStandInError unless each function has a recorded source."""
     recorded = json.loads(FINGERPRINTS.read_text())
     for function in map(_unwrapped, functions):
         name = f"{function.__module__}.{function.__qualname__}"
         fingerprint = hashlib.sha256(inspect.getsource(function).encode()).hexdigest()[:12]
-        if recorded.get(name) == fingerprint:
+        known = recorded.get(name, "").split()
+        if fingerprint in known:
             continue
         if RECORD not in os.environ:
             raise StaleStandInError(f"{name} has changed. Compare it with its stand-in, and rerun with {RECORD}=1")
-        recorded[name] = fingerprint
+        recorded[name] = " ".join([*known, fingerprint])
         FINGERPRINTS.write_text(json.dumps(recorded, indent=1, sort_keys=True) + "\n")
 
 
