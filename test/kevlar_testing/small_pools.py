@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -10,10 +11,13 @@ import torch
 from sglang.srt.arg_groups.model_override_base import resolving_view
 from sglang.srt.configs.model_config import AttentionArch, ModelConfig
 from sglang.srt.configs.model_execution import ModelRole, resolve_model_execution_configs
-from sglang.srt.mem_cache import kv_cache_configurator as upstream
 from sglang.srt.model_executor.model_runner_components.layer_setup import ModelLayerInfo
 from sglang.srt.runtime_context import SpawnRanks, get_context, install_model_execution_configs, publish
 from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
+
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
+
+upstream: Any = import_module("sglang.srt.mem_cache.kv_cache_configurator" + ("" if is_1_0_1() else ".configurator"))
 
 _TOKENS = 512
 
@@ -46,7 +50,7 @@ def small_pool(server_args: Any) -> Any:
         spec_algorithm=SpeculativeAlgorithm.from_string(view.speculative_algorithm),
         is_draft_worker=False,
         post_capture_kv_active=False,
-        spec_aux_config=SimpleNamespace(draft_model_config=None),
+        **({"spec_aux_config": SimpleNamespace(draft_model_config=None)} if is_1_0_1() else {}),
         is_hybrid_swa=model.is_hybrid_swa,
         is_hybrid_swa_compress=model.is_hybrid_swa_compress,
         use_mla_backend=model.attention_arch == AttentionArch.MLA,

@@ -75,8 +75,15 @@ def _memory(args: Any, model_config: Any, ranks: int, host_memory: int) -> int:
         # Without an explicit size, SGLang takes up to this fraction of the free memory, and every group would see the
         # same memory as free.
         share = args.hicache_host_memory_fraction or 1.0
-        needed += ranks * args.hicache_size * GB if args.hicache_size else int(share * host_memory)
+        needed += ranks * _hicache_bytes(args) if args.hicache_size else int(share * host_memory)
     return needed
+
+
+def _hicache_bytes(args: Any) -> int:
+    """The size of one rank's hierarchical cache. 0 without --hicache-size, because SGLang then chooses it."""
+    from sglang_kevlar.upstream.adapter import flags_api
+
+    return int((args.hicache_size + flags_api.hicache_states_gb(args)) * GB) if args.hicache_size else 0
 
 
 def weight_bytes(args: Any, model_config: Any) -> float:
@@ -214,7 +221,7 @@ def _limits(needs: GroupNeeds, host: HostCapacity, wanted: int) -> Iterator[Grou
             return
 
 
-#: Host memory that SGLang requires to stay free beyond the caches.
+#: Host memory that SGLang requires to stay free beyond the caches. Since 1.0.2, it asks less of a host below 40 GiB.
 _RESERVED_BYTES = 10 << 30
 
 
@@ -227,7 +234,7 @@ def kept_free(view: Any) -> int:
         return 0
     # Each rank checks that there is memory for all ranks of its group. The last rank does so after the others have
     # allocated theirs.
-    return _RESERVED_BYTES + (view.tp_size * view.pp_size - 1) * view.hicache_size * GB
+    return _RESERVED_BYTES + (view.tp_size * view.pp_size - 1) * _hicache_bytes(view)
 
 
 def share(server_args: ServerArgs, view: Any, groups: int, free: int) -> str:
@@ -244,7 +251,7 @@ def share(server_args: ServerArgs, view: Any, groups: int, free: int) -> str:
 
             declare_resolution(server_args, "sglang_kevlar", hicache_host_memory_fraction=fraction / groups)
         return ""
-    needed, reserved = groups * view.tp_size * view.pp_size * view.hicache_size * GB, kept_free(view)
+    needed, reserved = groups * view.tp_size * view.pp_size * _hicache_bytes(view), kept_free(view)
     if not view.hicache_size or needed + reserved <= free:
         return ""
     return (

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from sglang_kevlar.config.plan import LaunchPlan
+from sglang_kevlar.config.support_matrix import known_fields, option
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT
 from sglang_kevlar.core.recovery import RESET
 from sglang_kevlar.upstream import contract
@@ -21,6 +22,7 @@ _UNKNOWN_STATE = (
     "expert_distribution_recorder_mode",
     "elastic_ep_backend",
     "enable_forward_pass_metrics",
+    "activation_monitors",
 )
 
 
@@ -43,5 +45,5 @@ def why_no_reset(plan: LaunchPlan, decided: Any) -> str:
         return "this SGLang release has changed what a reset needs"
     if decided.is_embedding:
         return "it needs a model that generates text"
-    flags = (f"--{field.replace('_', '-')}" for field in _UNKNOWN_STATE if getattr(decided, field))
+    flags = (option(field) for field in _UNKNOWN_STATE if field in known_fields() and getattr(decided, field))
     return next((f"it does not support {flag}" for flag in flags), "")

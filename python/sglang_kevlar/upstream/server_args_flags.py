@@ -100,6 +100,10 @@ def _flags(action: argparse.Action, server_args: ServerArgs | SimpleNamespace) -
     if not hasattr(server_args, action.dest):  # a flag without a field, such as --config
         return
     value = getattr(server_args, action.dest)
+    if isinstance(action, argparse._StoreFalseAction):  # the negation of another flag, which has the same field
+        if value is False:
+            yield action.option_strings[0]
+        return
     is_old_name = action.default is argparse.SUPPRESS  # a deprecated alias of another flag
     if value is None or value == action.default or is_old_name:
         return

@@ -39,7 +39,7 @@ def commands():
     """Hopper's and AMD's commands go to the mocked H200, all others to the B200."""
     # The cookbook lacks gpt-oss, whose quantization SGLang knows only on a GPU.
     found = {json.dumps([["--tp-size=1"], False, {}]): [f"gpt-oss {HARDWARE}"]}
-    for file in sorted((Path(find_spec("sglang").origin).parent / "cli/_commands").glob("*.json")):
+    for file in sorted((Path(find_spec("sglang").origin).parent / "cli/_commands").glob("*--*.json")):
         for recipe in json.loads(file.read_text()):
             if recipe["hw"].startswith(("h", "mi")) == (HARDWARE == "h200"):
                 words = shlex.split(recipe["command"].replace("\\\n", " "))

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2, needs_1_0_2
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.config import drop_in, group_count
 from sglang_kevlar.config.group_count import needs_of, size_of_weights
@@ -19,7 +20,7 @@ GB = 10**9
 ARGS = {
     "device": "cuda", "base_gpu_id": 0, "gpu_id_step": 1, "weight_cache_mode": "off", "weight_cache_socket": None,
     "numa_node": None, "cpu_offload_gb": 0, "enable_hierarchical_cache": False, "hicache_size": 0,
-    "tp_size": 1, "pp_size": 1, "hicache_host_memory_fraction": 0.8,
+    "tp_size": 1, "pp_size": 1, "hicache_host_memory_fraction": 0.8, "hicache_mamba_size": None,
     "mem_fraction_static": 0.5, "load_format": "auto", "revision": None,
 }  # fmt: skip
 
@@ -52,6 +53,12 @@ def test_host_memory_of_a_gpu_group_follows_its_flags() -> None:
     assert (needs().kept_free, needs(enable_hierarchical_cache=True).kept_free) == (0, 10 << 30)
 
 
+@needs_1_0_2("--hicache-mamba-size is new")
+def test_the_host_pool_for_recurrent_states_counts_toward_host_memory() -> None:
+    flags = {"enable_hierarchical_cache": True, "hicache_size": 30}
+    assert needs(ranks=2, **flags, hicache_mamba_size=5).memory == needs(ranks=2, **flags).memory + 10 * GB
+
+
 def hierarchical(**args: object) -> Any:
     given = {"enable_hierarchical_cache": True, "hicache_host_memory_fraction": None, "tp_size": 2, "pp_size": 1}
     return SimpleNamespace(**{**ARGS, **given, **args})
@@ -59,7 +66,8 @@ def hierarchical(**args: object) -> Any:
 
 def test_a_restarting_group_needs_sglangs_memory_reserve() -> None:
     upstream = Path(find_spec("sglang").origin).parent / "srt/mem_cache/pool_host/base.py"
-    assert "HICACHE_HOST_MEMORY_RESERVE_BYTES: int = 10 * (1024**3)\n" in upstream.read_text()
+    at_most = "10 * (1024**3)\n" if IS_BEFORE_1_0_2 else "min(\n    10 * (1024**3), "
+    assert f"HICACHE_HOST_MEMORY_RESERVE_BYTES: int = {at_most}" in upstream.read_text()
     # The last rank of a restarting group finds the memory of three ranks in use, and asks for the memory of two.
     view, enough = hierarchical(hicache_size=30), (3 + 2) * 30 * GB + 10 * 1024**3
     assert group_count.share(None, view, 2, enough) == ""

@@ -10,7 +10,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from sglang_kevlar.config.media_device import hides_gpus
+from kevlar_testing.release_lines import needs_1_0_2
+from sglang_cpu import torchvision_shim
+from sglang_kevlar.config.media_device import hides_gpus, preprocess_on_cpu
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan, Paths
 
 QWEN, ERNIE = "Qwen2_5_VLForConditionalGeneration", "Ernie4_5_VLMoeForConditionalGeneration"
@@ -42,3 +44,16 @@ def test_gpus_are_hidden_before_the_frontend_imports_torch(tmp_path: Path, hides
     command = [sys.executable, str(program), "--run-dir", str(tmp_path), "--status-fd", "2"]
     done = subprocess.run(command, env=os.environ | {"CUDA_VISIBLE_DEVICES": "2,3"}, capture_output=True, timeout=120)
     assert done.stdout.decode() == f"torch sees {visible!r}\n", done.stderr
+
+
+@needs_1_0_2("--mm-preprocessing-device is new")
+@pytest.mark.parametrize(("given", "used"), [("cuda", "cpu"), ("auto", "auto")])
+def test_a_frontend_without_gpus_overrides_preprocessing_on_cuda(caplog, given: str, used: str) -> None:
+    torchvision_shim.install()
+    from sglang.srt.arg_groups.overrides import resolving_view
+    from sglang.srt.server_args import ServerArgs
+
+    server_args = ServerArgs(model_path="m", mm_preprocessing_device=given)
+    preprocess_on_cpu(server_args)
+    assert resolving_view(server_args).mm_preprocessing_device == used
+    assert ("--media-device gpu" in caplog.text) == (given != used)

@@ -1,4 +1,4 @@
-"""Commands that were written for SGLang 0.5 are translated for SGLang 1.0."""
+"""Commands that were written for an earlier SGLang release are translated for SGLang 1.0."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from sglang_kevlar.upstream.v1_0 import removed_options
 from sglang_kevlar.upstream.v1_0.removed_options import translate
 
 on_1_0 = only_on("v1_0", "SGLang 0.5 still has these options")
+DSA = "--dsa-paged-mqa-logits-backend"
 
 
 @pytest.mark.parametrize(
@@ -28,6 +29,22 @@ on_1_0 = only_on("v1_0", "SGLang 0.5 still has these options")
 def test_removed_flags_and_values_get_their_successors(old, new):
     result = translate(old.split(), {})
     assert result.argv == new.split() and result.changes
+
+
+@pytest.mark.parametrize(
+    ("old", "in_1_0_1", "in_1_0_2"),
+    [
+        ("--monokernel-backend msa", "--enable-nvidia-megakernel", "--enable-megakernel"),
+        ("--enable-nvidia-megakernel", "--enable-nvidia-megakernel", "--enable-megakernel"),
+        ("--enable-cp-decode-attn-tp", "--enable-cp-decode-attn-tp", "--cp-decode-attn-mode tp"),
+        (f"{DSA} cutedsl", f"{DSA} cutedsl", f"{DSA} flashinfer"),
+    ],
+)
+def test_each_release_of_1_0_gets_its_own_spelling(monkeypatch, old, in_1_0_1, in_1_0_2):
+    monkeypatch.setattr(removed_options, "is_1_0_1", lambda: True)
+    assert translate(old.split(), {}).argv == in_1_0_1.split()
+    monkeypatch.setattr(removed_options, "is_1_0_1", lambda: False)
+    assert translate(old.split(), {}).argv == in_1_0_2.split()
 
 
 @pytest.mark.parametrize("line", ["--dp-size 2", "--tool-call-parser qwen", "--tool-call-parser", "--port=1 -h"])
@@ -76,10 +93,10 @@ def test_every_option_that_sglang_removed_is_translated_or_refused():
     from sglang.srt.environ import REMOVED_ENVS
     from sglang.srt.server_args import REMOVED_FLAGS, RENAMED_KWARGS
 
-    assert REMOVED_FLAGS.keys() <= {*removed_options.SWITCHES, removed_options.MONOKERNEL}
+    assert REMOVED_FLAGS.keys() <= {*removed_options.removed_switches(), removed_options.MONOKERNEL}
     assert RENAMED_KWARGS == removed_options.RENAMED_KEYWORDS
     for field, values in REMOVED_CHOICES.items():
-        assert values.keys() <= removed_options.VALUES["--" + field.replace("_", "-")].keys()
+        assert values.keys() <= removed_options.removed_values()["--" + field.replace("_", "-")].keys()
     for name in REMOVED_ENVS.keys() - set(removed_options.ENGRAM_VARIABLES):
         assert translate([], {name: "1"}).variables[name] is None
 
@@ -92,8 +109,10 @@ def test_sglang_accepts_every_successor():
 
     parser = argparse.ArgumentParser(allow_abbrev=False)
     ServerArgs.add_cli_args(parser)
-    successors = [*removed_options.SWITCHES.values(), *removed_options.SWITCH_VARIABLES.values()]
+    successors = [*removed_options.removed_switches().values(), *removed_options.SWITCH_VARIABLES.values()]
+    successors += [translate([removed_options.MONOKERNEL, value], {}).argv for value in ("amd", "msa")]
     successors += [(flag, "1") for flag in removed_options.VALUE_VARIABLES.values()]
-    successors += [(flag, new) for flag, values in removed_options.VALUES.items() for new in values.values() if new]
+    for flag, values in removed_options.removed_values().items():
+        successors += [(flag, new) for new in values.values() if new]
     for arguments in successors:
         assert parser.parse_known_args(["--model-path", "m", *arguments])[1] == []

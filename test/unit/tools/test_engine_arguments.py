@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from kevlar_testing.fakes.frontend_fakes import plan
-from kevlar_testing.release_lines import only_on
+from kevlar_testing.release_lines import needs_1_0_2, only_on
 from sglang_kevlar.config.cli import engine_flags
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.engine import Engine
@@ -35,6 +35,16 @@ def test_keyword_arguments_become_flags(monkeypatch: pytest.MonkeyPatch) -> None
         "--model-path=m",
         "--tp-size=2",
     ]
+
+
+@needs_1_0_2("--no-enable-lean-attention is new")
+@pytest.mark.parametrize(("value", "flag"), [(True, "--enable-lean-attention"), (False, "--no-enable-lean-attention")])
+def test_a_field_with_a_separate_negation_keeps_its_value(
+    monkeypatch: pytest.MonkeyPatch, value: bool, flag: str
+) -> None:
+    monkeypatch.setattr(plugins, "load_plugins", lambda: None)
+    given = {"model_path": "m", "enable_lean_attention": value}
+    assert engine_flags(given) == engine_flags({"server_args": ServerArgs(**given)}) == ["--model-path=m", flag]
 
 
 def test_cpu_tensors_are_serialized_by_value_so_that_every_group_can_read_them(monkeypatch: pytest.MonkeyPatch) -> None:

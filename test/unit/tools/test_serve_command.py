@@ -7,12 +7,13 @@ import os
 import shlex
 import subprocess
 import sys
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
-from kevlar_testing.release_lines import only_on
+from kevlar_testing.release_lines import needs_1_0_2, only_on
 from sglang_kevlar import launch_server, serve_command
 from sglang_kevlar.upstream.adapter import flags_api
 
@@ -51,22 +52,39 @@ def test_other_commands_get_no_cookbook_flags(dry_run, argv):
 
 @on_1_0
 def test_the_cookbook_is_read_for_simulated_gpus(monkeypatch, capsys):
-    from sglang.cli import interactive
+    from sglang_kevlar.upstream.v1_0 import cookbook, is_1_0_1
 
-    from sglang_kevlar.upstream.v1_0 import cookbook
-
+    guide = import_module("sglang.cli.interactive" if is_1_0_1() else "sglang.cli.guide")
     recipes = Path(find_spec("sglang").origin).parent / "cli/_commands"
     model = next(
         file.stem.replace("--", "/") for file in sorted(recipes.glob("*--*.json")) if "h200" in file.read_text()
     )
-    gpus = next(recipe["gpus"] for recipe in interactive._load_recipes(model) if recipe["hw"] == "h200")
-    monkeypatch.setattr(interactive, "_detect_gpus", lambda: ("NVIDIA H200", gpus))
+    gpus = next(recipe["gpus"] for recipe in guide._load_recipes(model) if recipe["hw"] == "h200")
+    monkeypatch.setattr(guide, "_detect_gpus", lambda: ("NVIDIA H200", gpus))
     cookbook._print_command(model)
     ours = json.loads(capsys.readouterr().out.splitlines()[-1])
-    interactive.run_guide(model, interactive.recipes_for_this_machine(model), dry_run=True)
+    guide.run_guide(model, guide.recipes_for_this_machine(model), dry_run=True)
     theirs = shlex.split("".join(capsys.readouterr()).replace("\\\n", " ").rpartition("sglang serve")[2])
     assert ours["argv"] and ours["argv"] == theirs[: len(ours["argv"])]
     assert cookbook.command_for("nobody/has-a-recipe") is None
+
+
+@needs_1_0_2("the cookbook has no short names")
+@pytest.mark.parametrize("gpus", [(None, 0), ("NVIDIA H200", 8)])
+def test_a_short_name_becomes_the_model_that_sglang_would_serve(monkeypatch, capsys, gpus):
+    from sglang.cli import guide
+
+    from sglang_kevlar.upstream.v1_0 import cookbook
+
+    def command_for(name):
+        assert cookbook._may_be_short_name(name)
+        cookbook._print_command(name)
+        return json.loads(capsys.readouterr().out.splitlines()[-1])
+
+    monkeypatch.setattr(guide, "_detect_gpus", lambda: gpus)
+    flags = serve_command.launch_flags(command_for("glm-5.3")["argv"])
+    assert flags[flags.index("--model-path") + 1] == guide.resolve_model("glm-5.3")
+    assert command_for("gpt2") is None
 
 
 @on_1_0

@@ -100,7 +100,8 @@ def test_a_tokenizer_a_draft_and_a_template_of_their_own_are_copied(model: Path,
     for folder in (tokenizer, draft):
         spoil(folder)
     template.unlink()
-    manager = SimpleNamespace(tokenizer=files_api.get_tokenizer(str(tokenizer)))
+    model_config = SimpleNamespace(hf_config=files_api.get_config(str(model), trust_remote_code=False))
+    manager = SimpleNamespace(tokenizer=files_api.get_tokenizer(str(tokenizer)), model_config=model_config)
     TemplateManager().load_chat_template(manager, str(template), str(model))
     assert manager.tokenizer.chat_template == "first"
     assert files_api.get_config(str(draft), trust_remote_code=False).model_type == "llama"

@@ -35,7 +35,19 @@ def multiplexes(resolved: Any) -> bool:
     return bool(resolved.enable_pdmux)
 
 
-def sizes_pool_after_capture() -> bool:
+def canary_checks_prefixes() -> bool:
+    return False
+
+
+def hicache_states_gb(resolved: Any) -> int:
+    return 0
+
+
+def requires_gpu_for_media(server_args: Any) -> bool:
+    return False
+
+
+def sizes_pool_after_capture(resolved: Any) -> bool:
     from sglang.srt.environ import envs
 
     return not IS_0_5_21 and bool(envs.SGLANG_ENABLE_POST_CAPTURE_KV_SIZING.get())

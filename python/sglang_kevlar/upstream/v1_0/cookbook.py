@@ -8,11 +8,13 @@ from __future__ import annotations
 import importlib.util
 import json
 import logging
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
 
 logger = logging.getLogger(__name__)
 
@@ -21,7 +23,7 @@ _TIMEOUT_S = 300.0
 
 def command_for(model: str) -> tuple[list[str], dict[str, str]] | None:
     """The arguments after ``sglang serve``, and the environment variables. None if the cookbook has no command."""
-    if not _has_recipes(model):
+    if not _has_recipes(model) and not _may_be_short_name(model):
         return None
     try:
         child = [sys.executable, "-m", "sglang_kevlar.upstream.v1_0.cookbook", model]
@@ -47,13 +49,27 @@ def _has_recipes(model: str) -> bool:
     return not recipes.is_dir() or f"{model.replace('/', '--')}.json" in {file.name for file in recipes.iterdir()}
 
 
+def _may_be_short_name(model: str) -> bool:
+    """Whether SGLang would look the name up among the cookbook's models, as it does for ``qwen4:fp8``."""
+    return not is_1_0_1() and "/" not in model and not os.path.exists(model)
+
+
 def _print_command(model: str) -> None:
     if moved := contract.moved("cookbook"):
         raise SystemExit("\n".join(moved))
-    from sglang.cli.interactive import _default_recipe, command_argv, recipes_for_this_machine
+    guide = importlib.import_module("sglang.cli.interactive" if is_1_0_1() else "sglang.cli.guide")
+    path = model
+    if _may_be_short_name(model):
+        found, _error = guide.try_resolve_model(model)
+        path = found or model  # a name that the cookbook lacks may be a model on the hub, such as gpt2
 
-    recipe = _default_recipe(recipes) if (recipes := recipes_for_this_machine(model)) else None
-    print(json.dumps(recipe and {"argv": command_argv(recipe["command"]), "env": recipe["env"]}))
+    command = None
+    if recipes := guide.recipes_for_this_machine(path):
+        recipe = guide._default_recipe(recipes)
+        command = {"argv": guide.command_argv(recipe["command"]), "env": recipe["env"]}
+    elif path != model:
+        command = {"argv": ["--model-path", path], "env": {}}
+    print(json.dumps(command))
 
 
 if __name__ == "__main__":

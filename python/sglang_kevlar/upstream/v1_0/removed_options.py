@@ -1,6 +1,6 @@
 """Translates the flags, arguments and environment variables that SGLang 1.0 has removed, so that old programs work.
 
-Everything here is pure. SGLang's own lists are ``REMOVED_FLAGS``, ``REMOVED_CHOICES`` and ``REMOVED_ENVS``; a test
+Nothing here imports SGLang. Its own lists are ``REMOVED_FLAGS``, ``REMOVED_CHOICES`` and ``REMOVED_ENVS``; a test
 compares them with these tables.
 """
 
@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from sglang_kevlar.upstream.translation import CannotTranslateError, Translation
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
 
 #: flags without a value, and the arguments that replace them
 SWITCHES: dict[str, tuple[str, ...]] = {
@@ -21,13 +22,17 @@ SWITCHES: dict[str, tuple[str, ...]] = {
     "--show-time-cost": (),
     "--triton-attention-reduce-in-fp32": (),
 }
+#: like `SWITCHES`, for flags that SGLang 1.0.1 still has
+_SWITCHES_SINCE_1_0_2: dict[str, tuple[str, ...]] = {
+    "--enable-cp-decode-attn-tp": ("--cp-decode-attn-mode", "tp"),
+    "--enable-nvidia-megakernel": ("--enable-megakernel",),
+}
 #: flags that mean nothing without another one, which cannot be translated
 _DROPPED_WITH_VALUE = ("--pdmux-config-path", "--sm-group-num", "--smg-http-sidecar-port", "--grpc-http-sidecar-port")
 #: flags that chose a feature which SGLang 1.0 lacks
 GONE = ("--enable-pdmux", "--smg-grpc-mode")
 #: a flag each of whose values has become a flag
 MONOKERNEL = "--monokernel-backend"
-_MONOKERNELS = {"amd": ("--enable-amd-monokernel",), "msa": ("--enable-nvidia-megakernel",), "none": ()}
 
 # None: the successor needs other flags too, or there is none.
 _ATTENTION = {"compressed": "dsv4", "nsa": "dsa", "tokenspeed_mla": None}
@@ -45,6 +50,8 @@ VALUES: dict[str, dict[str, str | None]] = {
     "--schedule-policy": {"priority": None},
     "--tool-call-parser": {"qwen25": "qwen", "glm45": "glm"},
 }
+#: like `VALUES`, for values that SGLang 1.0.1 still has
+_VALUES_SINCE_1_0_2: dict[str, dict[str, str | None]] = {"--dsa-paged-mqa-logits-backend": {"cutedsl": "flashinfer"}}
 
 #: fields of ``ServerArgs``, and their new names; SGLang itself still accepts the old flags
 RENAMED_KEYWORDS = {
@@ -113,8 +120,18 @@ _WORKAROUND = (
 )
 
 
+def removed_switches() -> dict[str, tuple[str, ...]]:
+    """The flags without a value that the installed release lacks, and the arguments that replace them."""
+    return SWITCHES if is_1_0_1() else SWITCHES | _SWITCHES_SINCE_1_0_2
+
+
+def removed_values() -> dict[str, dict[str, str | None]]:
+    """For each flag the values that the installed release lacks, and the replacement of each."""
+    return VALUES if is_1_0_1() else VALUES | _VALUES_SINCE_1_0_2
+
+
 def translate(argv: Sequence[str], environment: Mapping[str, str]) -> Translation:
-    """The arguments and variables that mean on this release what the given ones meant on 0.5.
+    """The arguments and variables that mean on this release what the given ones meant on an earlier one.
 
     Options in ``argv`` have their full names. Raises `CannotTranslateError`.
     """
@@ -122,19 +139,21 @@ def translate(argv: Sequence[str], environment: Mapping[str, str]) -> Translatio
     _translate_variables(environment, result)  # first, because the user's own flags take precedence
     names = {token.partition("=")[0] for token in argv}
     splits_attention = "--enable-dp-attention" in names and "--attn-dp-size" not in names
+    switches = removed_switches()
+    with_value = (MONOKERNEL, *_DROPPED_WITH_VALUE, *removed_values())
     rest = list(argv)
     while rest:
         token = rest.pop(0)
         name, equals, value = token.partition("=")
         if name in GONE:
             raise CannotTranslateError(f"{name} was removed in SGLang 1.0, without a successor. {_WORKAROUND}")
-        if name in SWITCHES:
-            result.replace(name, SWITCHES[name])
+        if name in switches:
+            result.replace(name, switches[name])
         elif name in _DP_SIZE and splits_attention:
             size = value if equals else "".join(rest[:1])
             rest = rest if equals else rest[1:]
             result.replace(f"{name} {size}", ("--attn-dp-size", size))
-        elif name in (MONOKERNEL, *_DROPPED_WITH_VALUE, *VALUES) and (equals or rest):
+        elif name in with_value and (equals or rest):
             given = [token] if equals else [token, rest.pop(0)]
             new = _with_value(name, value if equals else given[1])
             if new is None:
@@ -148,7 +167,7 @@ def translate(argv: Sequence[str], environment: Mapping[str, str]) -> Translatio
 
 def current_value(field: str, value: Any) -> Any:
     """What this release calls a value that an SGLang 0.5 server reports for a field of ``ServerArgs``."""
-    renamed = VALUES.get("--" + field.replace("_", "-"), {})
+    renamed = removed_values().get("--" + field.replace("_", "-"), {})
     return (isinstance(value, str) and renamed.get(value)) or value
 
 
@@ -169,12 +188,14 @@ def current_generate_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
 def _with_value(name: str, value: str) -> tuple[str, ...] | None:
     """The arguments that replace a flag and its value; None if both stay."""
     if name == MONOKERNEL:
-        return _MONOKERNELS.get(value)
+        megakernel = "--enable-nvidia-megakernel" if is_1_0_1() else "--enable-megakernel"
+        return {"amd": ("--enable-amd-monokernel",), "msa": (megakernel,), "none": ()}.get(value)
     if name in _DROPPED_WITH_VALUE:
         return ()
-    if value not in VALUES[name]:
+    successors = removed_values()[name]
+    if value not in successors:
         return None
-    if (new := VALUES[name][value]) is None:
+    if (new := successors[value]) is None:
         raise CannotTranslateError(f"{name} {value} was removed in SGLang 1.0; choose another value. {_WORKAROUND}")
     return name, new
 
