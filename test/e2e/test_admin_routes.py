@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import re
 from contextlib import ExitStack
@@ -109,6 +110,7 @@ def walk(url: str, routes: set[tuple[str, str]], has_admin_key: bool, relays: bo
     assert wrong == []
 
 
+@functools.cache  # a process can register the metrics only once
 def own_routes_of_relay_mode() -> set[tuple[str, str]]:
     async def build():
         async with relay_world.router() as router:

@@ -18,7 +18,7 @@ from sglang.srt.environ import envs  # noqa: E402
 from sglang.srt.managers.tokenizer_manager import ServerStatus  # noqa: E402
 
 from kevlar_testing.event_loops import run_virtual  # noqa: E402
-from kevlar_testing.release_lines import needs_1_0_2
+from kevlar_testing.release_lines import needs_1_0_2  # noqa: E402
 from sglang_kevlar.core import clock  # noqa: E402
 from sglang_kevlar.core.context_limits import ContextLimits  # noqa: E402
 from sglang_kevlar.server import messages_key, middleware  # noqa: E402
