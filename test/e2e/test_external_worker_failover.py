@@ -16,7 +16,7 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.ports import free_port
-from kevlar_testing.release_lines import IS_0_5
+from kevlar_testing.release_lines import IS_0_5, IS_BEFORE_1_0_2
 from kevlar_testing.waiting import eventually
 
 pytestmark = pytest.mark.gate
@@ -54,9 +54,20 @@ def difference(case: Case, expected: Answer, answer: Answer) -> str | None:
     return None if lengths[0] == lengths[1] and not answer.error else f"{lengths}, {answer.error}"
 
 
+def cases_of_1_0_2() -> list[Case]:
+    """The reasoning of one has ended at the crash, and that of the other has not."""
+    digits = " ".join("1234567890" * 4)
+    texts = [] if IS_BEFORE_1_0_2 else [f"a END {digits} END</think>b END c", f"a END</think>{digits} END c"]
+    sampling = {"logit_bias": {"4": 50}, "max_new_tokens": 120, "stop": ["END"], "ignore_stop_in_reasoning": True}
+    return [
+        native(f"stop in reasoning {at}", sampling=sampling | {"regex": text}, initial_reasoning_state="open")
+        for at, text in enumerate(texts)
+    ]
+
+
 @pytest.mark.timeout(600)
 def test_every_feature_survives_the_crash_of_its_worker(servers: list[SglangWorker], router: Server) -> None:
-    baseline = answered(router.url, catalogue(router.url, seeded=True, lora="adapter"))
+    baseline = answered(router.url, catalogue(router.url, seeded=True, lora="adapter") + cases_of_1_0_2())
     streams = Streams(router, [case for case, _ in baseline])
     streams.wait_total(max(KILL_AT_TOKENS))
     servers[router.serving_group()].kill()

@@ -159,6 +159,21 @@ def test_delivered_text_resumes_as_a_chat_completion_and_is_marked_approximate(
     read_with_sdk(path, client.received)
 
 
+@pytest.mark.parametrize("case", ["messages-thinking", "messages-text"])
+def test_a_continued_message_treats_its_stop_sequence_as_the_worker_does(
+    worker: LiveWorker, probed: ResumeSettings, case: str
+) -> None:
+    """From 1.0.2 on, SGLang ignores a stop sequence during thinking, and names the one that ends the text."""
+    path, request = CASES[case]
+    block = read_with_sdk(path, b"".join(worker.record(path, request))).content[0]
+    start = through_first_token(worker, path, request)
+    request = request | {"stop_sequences": [getattr(block, block.type)[-6:-2]]}
+    client = cut_and_resume(worker, path, request, start, probed)
+    assert worker.requests[-1][0] == "/v1/chat/completions"
+    resumed, whole = (read_with_sdk(path, each) for each in (client.received, b"".join(worker.record(path, request))))
+    assert resumed.model_dump(exclude={"id", "usage"}) == whole.model_dump(exclude={"id", "usage"})
+
+
 class SteeredWorker(LiveWorker):
     """Its model ends the reasoning of a chat at once, and then writes `OUTPUT`."""
 

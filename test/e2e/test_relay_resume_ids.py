@@ -18,6 +18,7 @@ from kevlar_testing.e2e import cut_streams
 from kevlar_testing.e2e.cut_streams import LiveWorker, cut_and_resume, resume_settings, split_events
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.ports import free_port
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError
 
 pytestmark = pytest.mark.gate
@@ -28,7 +29,10 @@ GENERATE, COMPLETIONS = "/generate", "/v1/completions"
 PROMPT = "def parse(self):"
 LENGTH = 12
 #: meta_info that depends on time or on the prefix cache
-UNSTABLE = ("e2e_latency", "response_sent_to_client_ts", "cached_tokens", "cached_tokens_details", "id")
+UNSTABLE = (
+    *("e2e_latency", "response_sent_to_client_ts", "cached_tokens", "cached_tokens_details", "id"),
+    *("forward_entry_time", "prefill_finished_time", "queue_time"),
+)
 
 
 def generate(params: dict[str, Any] | None = None, **fields: Any) -> tuple[str, dict[str, Any]]:
@@ -194,6 +198,23 @@ def test_a_stop_that_spans_the_cut_ends_the_stream(worker, path, field):
     is_ignored = (worker.facts.info.get("frontend"), path, field) == ("rust", COMPLETIONS, "stop_regex")
     finish_reason = check_cuts(worker, *request, every=True)[0]["finish_reason"]
     assert (finish_reason if path == COMPLETIONS else finish_reason["type"]) == ("length" if is_ignored else "stop")
+
+
+@needs_1_0_2("ignore_stop_in_reasoning")
+def test_a_stop_in_reasoning_stays_ignored_after_a_cut(worker):
+    params = {"regex": "a END b</think>c END d", "logit_bias": {THINK_END: 50}, "max_new_tokens": 30}
+    params |= {"stop": "END", "ignore_stop_in_reasoning": True}
+    request = generate(params, initial_reasoning_state="open")
+    assert check_cuts(worker, *request, every=True)[0]["text"] == "a END b</think>c "
+
+
+@needs_1_0_2("ignore_stop_in_reasoning")
+def test_sampled_reasoning_that_ignores_its_stops_resumes_and_is_marked_approximate(worker):
+    params = {"temperature": 1.0, "logit_bias": {THINK_END: -100}, "ignore_eos": True, "stop_regex": "."}
+    path, request = generate(params | {"ignore_stop_in_reasoning": True}, initial_reasoning_state="open")
+    client = cut_and_resume(worker, path, request, worker.record(path, request)[:1])
+    assert "ignore_stop_in_reasoning" in client.approximate[0]
+    assert merged(worker, path, client.received)[0]["reasoning_tokens"] == LENGTH
 
 
 @pytest.mark.parametrize("path", [GENERATE, COMPLETIONS])

@@ -78,6 +78,10 @@ def _is_not_one(value: Any) -> bool:
     return value not in (None, 1)
 
 
+def _may_reason(value: Any) -> bool:
+    return value not in (None, "closed")
+
+
 def _has_more_than_a_budget(value: Any) -> bool:
     return isinstance(value, dict) and any(key != THINKING_BUDGET for key in value)
 
@@ -121,9 +125,14 @@ FIELDS: Mapping[str, Field] = {
     "positional_embed_overrides": Field(
         Effect.LOST_STATE, _is_given, server_error="embedding overrides are not carried over"
     ),
+    # The prompt grows by search results, which the client does not get.
+    "web_search_options": Field(Effect.LOST_DATA, _is_given),
     # ---- sampling
     **_rows("temperature top_p top_k min_p logit_bias seed sampling_seed ignore_eos best_of", Effect.STATELESS),
     **_rows("n require_reasoning", Effect.ADJUSTED),
+    # These depend on the exact token at which reasoning begins and ends, which only token mode knows.
+    "initial_reasoning_state": Field(Effect.NEEDS_HISTORY, _may_reason, token_mode_adjusts=True),
+    "ignore_stop_in_reasoning": Field(Effect.NEEDS_HISTORY, token_mode_adjusts=True),
     "frequency_penalty": Field(Effect.ADJUSTED, counts=Counts.OCCURRENCES),
     "presence_penalty": Field(Effect.NEEDS_HISTORY),
     "repetition_penalty": Field(Effect.NEEDS_HISTORY, _is_not_one),
@@ -147,7 +156,7 @@ FIELDS: Mapping[str, Field] = {
     **_rows(
         """
         stop stop_strs stop_str_max_len stop_regex stop_regex_strs stop_regex_max_len stop_token_ids no_stop_trim
-        use_remaining_context
+        stop_token_ids_only use_remaining_context
         """,
         Effect.ADJUSTED,
     ),
@@ -172,7 +181,13 @@ FIELDS: Mapping[str, Field] = {
         server_error="hidden states of the delivered tokens were in the lost group",
         server_is_used=lambda value: value is True,  # "last" needs only the last token
     ),
-    **_rows("return_routed_experts return_indexer_topk return_sampling_mask", Effect.LOST_DATA),
+    **_rows(
+        """
+        return_routed_experts return_indexer_topk return_sampling_mask return_sampling_logprobs
+        return_activation_monitors aux_output_keys
+        """,
+        Effect.LOST_DATA,
+    ),
     **_rows(
         """
         return_entropy return_bytes return_meta_info return_input_ids_in_sglext return_output_ids_in_sglext

@@ -8,6 +8,7 @@ object would have: output offsets, logprob lists, and the state of the grammar a
 
 from __future__ import annotations
 
+import copy
 import logging
 from array import array
 from collections.abc import Collection
@@ -105,7 +106,7 @@ def apply_resume(req: Req, resume: ResumeState, scheduler: Scheduler) -> None:
     req.output_ids = output_ids
     if req.sampling_params.ignore_eos:
         req._check_token_based_finish(output_ids)  # records the first ignored stop token, for the finish reason
-    if _is_complete(req):
+    if _is_complete(req, scheduler):
         raise ResumeError("the delivered tokens already finish the request")
     req.kevlar_resumed_context = len(req.origin_input_ids) + len(output_ids)
     scheduler.load_kv_for(req)
@@ -165,8 +166,13 @@ def _check(req: Req, output_ids: array[int], resume: ResumeState, scheduler: Sch
         raise ResumeError("its prompt log-probs were not delivered with its first token")
 
 
-def _is_complete(req: Req) -> bool:
+def _is_complete(req: Req, scheduler: Scheduler) -> bool:
     """Whether the last delivered token finishes the request, so that there is nothing to resume."""
+    if req.sampling_params.stop_strs or req.sampling_params.stop_regex_strs:
+        # A request may ignore its stops during reasoning. The reasoning state cannot go back for forced decoding, so
+        # only a copy gets that of all delivered tokens.
+        req = copy.copy(req)
+        scheduler.batch_result_processor._maybe_update_reasoning_tokens(req, list(req.output_ids))
     # These are the checks of SGLang's `update_finish_state`, which would also modify the tokens.
     if not req._check_str_based_finish():
         req._check_token_based_finish(req.output_ids[-1:])

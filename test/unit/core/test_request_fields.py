@@ -49,6 +49,10 @@ def relay_traits(fields, **worker_flags):
         ({"watermark": {"enabled": True}, "temperature": 0}, {}, ""),
         ({"repetition_penalty": 1.0, "frequency_penalty": 1}, {}, ""),
         ({"presence_penalty": 0.5}, {}, "presence_penalty"),
+        ({"ignore_stop_in_reasoning": True}, {}, "ignore_stop_in_reasoning"),
+        ({"initial_reasoning_state": "self_opened"}, {}, "initial_reasoning_state"),
+        ({"initial_reasoning_state": "closed", "stop_token_ids_only": True}, {}, ""),
+        ({}, {"speculative_algorithm": "CLOVER"}, "--speculative-algorithm CLOVER"),
         ({"field_of_a_later_release": 1}, {}, "field_of_a_later_release"),
     ],
 )
@@ -60,3 +64,8 @@ def test_a_session_is_lost_on_every_route():
     fields = {"session_params": {"id": "a"}}
     assert {traits.lost_parameter for traits in relay_traits(fields)} == {"session_params"}
     assert chat_request.lost_parameter(fields) == "session_params"
+
+
+@pytest.mark.parametrize("field", ["return_sampling_logprobs", "return_activation_monitors"])
+def test_data_about_the_delivered_tokens_is_lost_with_an_external_worker(field):
+    assert {traits.lost_parameter for traits in relay_traits({field: True})} == {field}

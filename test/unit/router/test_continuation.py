@@ -12,12 +12,14 @@ from sglang.srt.managers.io_struct import GenerateReqInput
 
 from kevlar_testing.fakes.frontend_fakes import SamplingParams, TokenizedGenerateReqInput
 from kevlar_testing.plugins.tiers import NOT_APPLICABLE
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.router.shared.errors import CannotResumeError
 from sglang_kevlar.router.token_mode.resume.body import asked
 from sglang_kevlar.router.token_mode.resume.continuation import next_segment
 from sglang_kevlar.router.token_mode.resume.model import Model
+from sglang_kevlar.router.token_mode.resume.reasoning import Markers
 from sglang_kevlar.router.workers.server_info import ServerFacts, facts_of
 from sglang_kevlar.worker.messages import as_resumed
 
@@ -38,7 +40,8 @@ class Letters:
         return "".join(map(chr, tokens))
 
 
-MODEL = Model(Letters(), frozenset({EOS}), THINK_END)
+MODEL = Model(Letters(), frozenset({EOS}), THINK_END, Markers(start=b"<(", implicit_ends=[b"{"]))
+NEW_SERVER = ServerFacts("1.0.2", 1000, {}, obeys_seeds=True)
 SERVER = ServerFacts("0.5.23", 1000, {}, obeys_seeds=True)
 UNSEEDED_SERVER = ServerFacts("0.5.23", 1000, {}, obeys_seeds=False)
 
@@ -222,3 +225,45 @@ def test_tokens_beyond_the_longest_prompt_are_generated_again() -> None:
     )
     with pytest.raises(CannotResumeError, match="end of the context"):
         part(request(), "abcde", server, no_replay_reason="a replay differed")
+
+
+IGNORED_STOP = {"stop": ["END"], "ignore_stop_in_reasoning": True}
+
+
+@needs_1_0_2("initial_reasoning_state")
+@pytest.mark.parametrize(
+    ("initial", "tokens", "state", "offset", "reasoning_tokens"),
+    [
+        ("open", "ab", "open", 2, 2),
+        ("open", ["a", *THINK_END, "b"], "closed", 4, 3),
+        ("open", ["a", THINK_END[0]], "open", 1, 1),
+        ("open", "a{b", "closed", 3, 1),
+        ("closed", "ab", "closed", 2, 0),
+        ("self_opened", "<(a", "open", 3, 3),
+        ("self_opened", "<", "self_opened", 0, 0),
+        ("self_opened", "a<(", "closed", 3, 0),
+    ],
+)
+def test_the_next_worker_starts_in_the_reasoning_state_that_the_tokens_have_reached(
+    initial, tokens, state, offset, reasoning_tokens
+) -> None:
+    made = part(request(IGNORED_STOP, initial_reasoning_state=initial), tokens, NEW_SERVER)
+    assert (made.body["initial_reasoning_state"], made.offset, made.approximate) == (state, offset, "")
+    assert made.reasoning_tokens == made.stops_start == reasoning_tokens
+    assert made.body["sampling_params"]["ignore_stop_in_reasoning"]
+
+
+@needs_1_0_2("initial_reasoning_state")
+@pytest.mark.parametrize(
+    ("initial", "stop", "is_approximate"), [("open", [], False), ("closed", ["END"], False), ("open", ["END"], True)]
+)
+def test_an_older_worker_gets_no_field_that_the_frontend_derives_for_chats(initial, stop, is_approximate) -> None:
+    made = part(request(IGNORED_STOP | {"stop": stop}, initial_reasoning_state=initial))
+    assert not {"initial_reasoning_state", "ignore_stop_in_reasoning"} & {*made.body, *made.body["sampling_params"]}
+    assert made.approximate.startswith("ignore_stop_in_reasoning: SGLang 0.5.23") == is_approximate
+
+
+@needs_1_0_2("stop_token_ids_only")
+def test_min_new_tokens_under_a_grammar_does_not_suppress_an_eos_that_is_no_stop() -> None:
+    given = {"regex": "a+", "min_new_tokens": 3, "stop_token_ids": [4], "stop_token_ids_only": True}
+    assert list(part(request(given), server=NEW_SERVER).body["sampling_params"]["logit_bias"]) == ["4"]

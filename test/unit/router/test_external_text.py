@@ -16,13 +16,14 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from kevlar_testing.fakes.detokenized import detokenizer
 from kevlar_testing.fakes.frontend_fakes import SamplingParams, tokenized
-from kevlar_testing.release_lines import IS_0_5
+from kevlar_testing.release_lines import IS_0_5, IS_BEFORE_1_0_2, needs_1_0_2
 from sglang_kevlar.core.resume_state import ResumeState
+from sglang_kevlar.router.shared.text import StopRegexes
 from sglang_kevlar.router.token_mode.resume.continuation import Segment
 from sglang_kevlar.router.token_mode.resume.events import Event, Meta
 from sglang_kevlar.router.token_mode.resume.model import Model
 from sglang_kevlar.router.token_mode.resume.response import Row, WorkerResponse
-from sglang_kevlar.upstream.adapter import outputs_api
+from sglang_kevlar.upstream.adapter import detokenizer_api, outputs_api
 from sglang_kevlar.worker.messages import as_resumed
 
 pytestmark = pytest.mark.gate
@@ -154,9 +155,31 @@ def test_stop_regex_matches_across_a_failover(tokenizer) -> None:
             # The whole match follows the failover, so the worker finds it itself.
             assert re.search(stop, tokenizer.decode(tokens[at:]))
             continue
-        assert made[-1].reason == {"type": "stop", "matched": stop}
+        text, reason = "".join(row.text for row in made), made[-1].reason
+        if IS_BEFORE_1_0_2:
+            assert text == tokenizer.decode(tokens[:first])
+        else:
+            assert detokenizer_api.trim_match(text, reason, no_stop_trim=False) == "one tw"
+        assert reason == {"type": "stop", "matched": stop}
         assert [*tokens[:at], *(token for row in made for token in row.tokens)] == tokens[:first]
-        assert "".join(row.text for row in made) == tokenizer.decode(tokens[:first])
+
+
+@needs_1_0_2("the match of a stop_regex is trimmed")
+def test_the_match_of_a_stop_regex_is_trimmed_although_the_worker_has_streamed_its_beginning(tokenizer) -> None:
+    params = SamplingParams(stop_regex=[r"\d+ t"])
+    params.normalize(tokenizer)
+    answer = WorkerResponse(tokenized("r", [50, 60], sampling_params=params), Model(tokenizer))
+    first, last = (tokenizer.encode(text, add_special_tokens=False) for text in ("one 1234", " t"))
+    finished = Meta(len(first + last), {"type": "stop", "matched": r"\d+ t"})
+    made = [answer.read(Event("one 1234", first, Meta(len(first)))), answer.read(Event("", last, finished))]
+    assert detokenizer_api.trim_match("".join(row.text for row in made), made[-1].reason, False) == "one "
+
+
+@pytest.mark.parametrize(("stops_start", "match"), [(0, (3, "abc")), (1, None), (2, None)])
+def test_a_stop_regex_does_not_match_in_reasoning_that_ignores_it(stops_start, match) -> None:
+    params = SimpleNamespace(stop_regex_strs=["abc"], stop_regex_max_len=3)
+    regexes = StopRegexes(params, lambda tokens: bytes(tokens).decode())
+    assert regexes.match(b"abc", new=1, behind=2, start=stops_start) == match
 
 
 def test_response_without_tokens_has_logprobs(tokenizer) -> None:

@@ -288,3 +288,22 @@ def test_a_request_with_only_known_fields_is_translated_without_the_workers_sche
     assert translate(path, request, facts)["messages"] == messages
     with pytest.raises(UntranslatableError):
         translate(path, request | {"later_field": 1}, facts)
+
+
+@pytest.mark.parametrize(("path", "tool"), [(MESSAGES, "web_fetch_20250910"), (RESPONSES, "web_search")])
+def test_a_request_with_a_tool_that_the_worker_runs_is_not_translated(path: str, tool: str) -> None:
+    request = {"messages": [{"role": "user", "content": "Hi"}]} if path == MESSAGES else {"input": "Hi"}
+    request |= {"tools": [{"type": tool}]}
+    assert "tools" not in translate(path, request, ScriptedWorker(version="1.0.1").facts)
+    with pytest.raises(UntranslatableError):
+        translate(path, request, ScriptedWorker(version="1.0.2").facts)
+
+
+def test_a_replayed_search_result_names_the_call_that_the_client_has() -> None:
+    def events(call_id: str) -> list[bytes]:
+        blocks = {"type": "server_tool_use", "id": call_id}, {"type": "web_search_tool_result", "tool_use_id": call_id}
+        starts = ({"type": "content_block_start", "index": at, "content_block": one} for at, one in enumerate(blocks))
+        return encoded({"type": "message_start", "message": {"id": "msg"}}, *starts, {"type": "message_stop"})
+
+    for cut in (2, 3):
+        assert parse(resumed(MESSAGES, events("a")[:cut], ScriptedWorker(events("b")))) == parse(b"".join(events("a")))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -165,6 +166,7 @@ def test_every_sampled_request_gets_its_own_seed_if_only_exact_resumes_are_allow
         (TOOLS, {"holds_tool_calls": True}, True),
         ({"regex": "a"}, {}, False),
         ({"return_routed_experts": True}, {}, False),
+        ({"web_search_options": {}}, {}, False),
     ],
 )
 def test_a_chat_is_reliable_if_no_part_must_be_replayed(fields: Json, options: Json, is_reliable: bool) -> None:
@@ -268,7 +270,34 @@ def test_an_event_with_an_unknown_field_causes_a_replay() -> None:
     assert worker.prompts == [""]
 
 
+@pytest.mark.parametrize(("version", "continued"), [("1.0.1", "b"), ("1.0.2", "ab")])
+def test_a_final_message_with_prefix_is_continued_from_1_0_2_on(version: str, continued: str) -> None:
+    worker = ScriptedWorker(ROLE + END)
+    worker.facts = dataclasses.replace(worker.facts, version=version)
+    messages = [*CHAT["messages"], {"role": "assistant", "content": "a", "prefix": True}]
+    resume(worker, [ROLE, event({CONTENT: "b"})], CHAT | {"messages": messages})
+    assert worker.bodies[0]["messages"][-1]["content"] == continued
+
+
+@pytest.mark.parametrize(("version", "continued"), [("1.0.1", "a"), ("1.0.2", "<think>a")])
+def test_continued_reasoning_has_its_start_marker_in_the_message_from_1_0_2_on(version: str, continued: str) -> None:
+    worker = ScriptedWorker(ROLE + END, opening="<think>")
+    worker.facts = dataclasses.replace(worker.facts, version=version)
+    resume(worker, [ROLE, event({REASONING: "a"})])
+    assert (worker.prompts, worker.bodies[0]["messages"][-1]["content"]) == (["Q:<think>a"], continued)
+
+
 # ---- the response of a resume
+
+
+@pytest.mark.parametrize(
+    ("version", "kind", "stops"), [("1.0.2", REASONING, False), ("1.0.2", CONTENT, True), ("1.0.1", REASONING, True)]
+)
+def test_a_stop_that_spans_the_cut_is_ignored_in_reasoning_if_the_worker_would(version, kind, stops) -> None:
+    worker = ScriptedWorker(ROLE + event({kind: "ND more"}) + END)
+    worker.facts = dataclasses.replace(worker.facts, version=version)
+    client = resume(worker, [ROLE, event({kind: "E"})], CHAT | {"stop": "END", "ignore_stop_in_reasoning": True})
+    assert (b"more" not in client.received) == stops
 
 
 def test_a_tool_call_that_differs_under_its_pinned_schema_and_after_the_text_is_replayed_from_the_start() -> None:

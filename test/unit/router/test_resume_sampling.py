@@ -58,6 +58,12 @@ def test_stop_match_counts_only_if_it_ends_in_new_text():
     assert sampling.Stops({"stop": "ab", "no_stop_trim": True}).trim("xaby", "ab") == "xab"
 
 
+@pytest.mark.parametrize(("version", "trimmed"), [("1.0.1", "1 x2y"), ("1.0.2+cu130", "1 x"), ("1.0.10", "1 x")])
+def test_a_pattern_is_trimmed_at_its_newest_match_from_1_0_2_on(version: str, trimmed: str) -> None:
+    stops = sampling.Stops({"stop_regex": r"\d"}, facts_of({"model_path": "m", "version": version}))
+    assert stops.trim("1 x2y", r"\d", checked=3) == trimmed
+
+
 @pytest.mark.parametrize(
     ("version", "by_default", "include_usage", "has_usage"),
     [

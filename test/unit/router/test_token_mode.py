@@ -27,6 +27,7 @@ from kevlar_testing.fakes.relay_world import (
 )
 from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write, dead_url, head, scripted_http
 from kevlar_testing.fakes.upstream_app import MESSAGES, REQUESTS, StubManager, serving
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2
 
 # SGLang itself must not be imported before the line above.
 from sglang.srt.entrypoints.openai.serving_tokenize import OpenAIServingTokenize  # isort: skip
@@ -36,7 +37,7 @@ from sglang.srt.utils import auth  # isort: skip
 
 from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.core import carried_record
-from sglang_kevlar.router.relay import route_table
+from sglang_kevlar.router.relay import route_table, worker_secrets
 from sglang_kevlar.router.relay.standalone import keys, sglang_routes
 from sglang_kevlar.router.relay.standalone.flags import HttpArgs
 from sglang_kevlar.router.token_mode import middleware, mode_rules, reload, tokenizer_probe
@@ -86,12 +87,25 @@ async def test_sglang_has_every_endpoint_that_the_router_names():
         names = {getattr(route, "name", "") for route in ours.app.router.routes}
         # Routes that SGLang 0.5.21 lacks, one of an included router, and a name of ours.
         optional = {"v1_decisions_request", "systemone_decisions", "get_loads", "health_of_worker"}
+        optional |= set() if IS_BEFORE_1_0_2 else {"get_server_info", "get_model_info"}  # only older workers have them
         assert {
             *mode_rules.CHAT_ENDPOINTS,
             *route_table.WORKER_INFO_ENDPOINTS,
             *route_table.BROADCAST_ENDPOINTS,
             *route_table.FRONTEND_ADMIN_ENDPOINTS,
         } - optional <= names
+
+
+def test_server_info_of_an_older_worker_is_redacted_if_the_routers_sglang_lacks_the_route():
+    endpoint = middleware.ApplicationEndpoints([]).find({"method": "GET", "path": "/get_server_info"})
+    assert endpoint.name in worker_secrets.ENDPOINTS
+    assert route_table.kind_of(endpoint, "/get_server_info", only_routes=True) is route_table.RouteKind.WORKER_INFO
+
+
+@pytest.mark.parametrize("field", ["return_sampling_logprobs", "return_activation_monitors"])
+def test_a_request_for_data_that_token_mode_cannot_pass_on_is_relayed(field):
+    fields = mode_rules.ModeRules(Unparsed()).relay_fields("generate_request", "/generate")
+    assert [mode_rules.field_reason({field: value}, fields) for value in (True, False)] == ["field", None]
 
 
 async def test_a_router_without_sglang_handles_each_route_as_one_with_sglang_does():

@@ -29,6 +29,11 @@ def test_setting_added_by_a_later_release_is_adopted() -> None:
     assert settings.taken(namespaces) == ["new_for_chats", "new_for_images"]
 
 
+def test_settings_of_the_workers_own_ports_and_devices_are_not_adopted() -> None:
+    names = "plaintext_listener_routes mm_preprocessing_device mm_decode_slots kv_cache_dtype_skip_layers"
+    assert settings.taken(dict.fromkeys(names.split(), "serving")) == []
+
+
 def test_every_setting_that_sglangs_endpoints_read_is_adopted() -> None:
     namespaces = namespace_of(ServerArgs)
     endpoints = Path(sglang.__file__).parent / "srt/entrypoints"

@@ -109,6 +109,9 @@ def inexact_fields(
     names = request_fields.needing_history(fields.get, facts.info, is_greedy(fields), in_token_mode)
     if facts.info.get("enable_decoder_swa_bounded_replay"):  # a prefill then approximates what was decoded
         names.append("--enable-decoder-swa-bounded-replay")
+    is_clover = facts.info.get("speculative_algorithm") == "CLOVER"
+    if is_clover and facts.info.get("speculative_clover_accept_rule") != "exact":  # the tokens depend on the drafts
+        names.append("--speculative-algorithm CLOVER")
     if is_reasoning and facts.info.get("enable_strict_thinking"):
         if _own_budget(fields) is None and facts.environment is None:
             names.append(f"{_DEFAULT_BUDGET} (if the worker has it)")

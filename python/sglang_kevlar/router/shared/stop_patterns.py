@@ -23,11 +23,14 @@ class StopPatterns:
 
     def first_match(self, text: str, start: int = 0, ends_after: int = -1) -> str | None:
         """The first pattern with a match from ``start`` on that ends after ``ends_after``. Raises CannotResumeError."""
-        return next((pattern for pattern in self._patterns if self._matches(pattern, text, start, ends_after)), None)
+        return next((pattern for pattern in self._patterns if self.span(pattern, text, start, ends_after)), None)
 
-    def _matches(self, pattern: str, text: str, start: int, ends_after: int) -> bool:
-        def search() -> bool:
-            return any(match.end() > ends_after for match in re.compile(pattern).finditer(text, start))
+    def span(self, pattern: str, text: str, start: int, ends_after: int) -> tuple[int, ...]:
+        """The start and end of the first such match of ``pattern``; empty if there is none."""
+
+        def search() -> tuple[int, ...]:
+            matches = re.compile(pattern).finditer(text, start)
+            return next((match.span() for match in matches if match.end() > ends_after), ())
 
         began = time.thread_time()
         found = call_with_timeout(MAX_SEARCH_S, search) if self._left_s > 0 else None

@@ -13,6 +13,8 @@ REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
 MAX_TOKENS_PER_CHARACTER = 4
 #: Earlier tokens that are decoded again with new ones, as in SGLang: some decoders treat the first token specially.
 CONTEXT_TOKENS = 5
+#: A ``stop_regex`` match is searched within this many characters on either side of a failover.
+REGEX_WINDOW_CHARACTERS = 1024
 #: After this many tokens without a complete character, the bytes are treated as invalid text.
 _MAX_SEARCH_TOKENS = 256
 
@@ -33,6 +35,17 @@ def overlap(text: str, string: str) -> int:
     while at >= 0 and not string.startswith(tail[at:]):
         at = tail.find(string[0], at + 1)
     return 0 if at < 0 else len(tail) - at
+
+
+def stop_span(text: str, checked: int, matched: str, is_pattern: bool) -> tuple[int, ...]:
+    """The start and end of the first match that ends after ``checked`` characters; empty if there is none.
+
+    An earlier match is in reasoning that ignores its stops. Raises CannotResumeError.
+    """
+    if is_pattern:
+        return StopPatterns([matched]).span(matched, text, max(0, checked - REGEX_WINDOW_CHARACTERS), checked)
+    at = text.find(matched, max(0, checked - len(matched) + 1))
+    return () if at < 0 else (at, at + len(matched))
 
 
 def complete(tokens: Sequence[int], decode: Decode) -> int:
@@ -74,13 +87,16 @@ class StopRegexes:
         self._length = min(params.stop_regex_max_len, self.MAX_TOKENS)
         self._decode = decode
 
-    def match(self, tokens: Sequence[int], new: int, behind: int) -> tuple[int, str] | None:
+    def match(self, tokens: Sequence[int], new: int, behind: int, start: int = 0) -> tuple[int, str] | None:
         """The response's length at the first match, and the pattern.
 
-        ``new``: how many tokens have just arrived. ``behind``: the offset of the segment boundary.
+        ``new``: how many tokens have just arrived. ``behind``: the offset of the segment boundary. ``start``: the first
+        token at which a match may start.
         """
+        if start >= behind:
+            return None
         for end in range(len(tokens) - new + 1, min(len(tokens), behind + self._length) + 1 if self._patterns else 0):
-            tail = self._decode(tokens[max(0, end - self._length - 1) : end])
+            tail = self._decode(tokens[max(start, end - self._length - 1) : end])
             if found := self._patterns.first_match(tail):
                 return end, found
         return None

@@ -7,8 +7,11 @@ from typing import Any, TypeAlias
 Json: TypeAlias = dict[str, Any]
 
 _VERSIONS = "weight_versions"
-#: A client's usage stays as its first worker reported it.
-_FIRST_WORKER_FIELDS = ("cached_tokens_details",)
+
+
+def _is_about_prompt(name: str) -> bool:
+    """A client's usage, and a model's own data for each prompt token, stay as the first worker reported them."""
+    return name == "cached_tokens_details" or name.startswith("input_")
 
 
 class WorkerMeta:
@@ -21,7 +24,7 @@ class WorkerMeta:
 
     def update(self, fields: Json) -> None:
         """Record the ``fields`` of a worker's newest event."""
-        first = {name: self._fields[name] for name in _FIRST_WORKER_FIELDS if self._spans and name in self._fields}
+        first = {name: value for name, value in self._fields.items() if self._spans and _is_about_prompt(name)}
         self._fields = {**fields, **first}
 
     def add_to(self, meta_info: Json) -> None:

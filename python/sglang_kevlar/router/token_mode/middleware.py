@@ -13,6 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.core.failure import RefusedError
+from sglang_kevlar.router.relay import worker_secrets
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.middleware import RelayMiddleware, aborts_all
 from sglang_kevlar.router.relay.route_table import Endpoint, FindEndpoint
@@ -146,9 +147,14 @@ class ApplicationEndpoints:
         bare = scope["path"].rstrip("/")
         if bare not in ("", scope["path"]):
             return self.find({**scope, "path": bare})
-        # A worker may have admin routes that this application lacks, and for which no admin key was asked.
-        is_admin = sglang_routes.is_admin_path(bare.removeprefix(scope.get("root_path", "")))
-        return Endpoint("", is_admin=True) if is_admin else None
+        # A worker may have routes that this application lacks: admin routes, for which no admin key was asked, and
+        # routes whose responses have its keys.
+        path = bare.removeprefix(scope.get("root_path", ""))
+        if sglang_routes.is_admin_path(path):
+            return Endpoint("", is_admin=True)
+        of_worker = sglang_routes.endpoint_of(path)
+        has_secrets = of_worker is not None and of_worker.name in worker_secrets.ENDPOINTS
+        return of_worker if has_secrets and scope["method"] == "GET" else None
 
 
 def install(app: Any, plan: LaunchPlan, relay: Relay) -> WorkerCompatibility:

@@ -27,7 +27,10 @@ CHAT_ENDPOINTS = (
     http_api.SAGEMAKER_ENDPOINT,
 )
 #: The frontend knows these fields, but cannot include them in the requests that it builds for a worker.
-_NOT_SENT = ("return_sampling_mask", "positional_embed_overrides", "embed_overrides")
+_NOT_SENT = (
+    *("return_sampling_mask", "return_sampling_logprobs", "return_activation_monitors"),
+    *("positional_embed_overrides", "embed_overrides"),
+)
 
 
 @dataclass

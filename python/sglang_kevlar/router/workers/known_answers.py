@@ -16,7 +16,7 @@ from sglang_kevlar.router.workers.http import message_of
 from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel
 
 #: Workers that differ in one of these settings compute different logprobs.
-_NUMERICS = ("model_path", "quantization", "dtype", "kv_cache_dtype")
+_NUMERICS = ("model_path", "quantization", "dtype", "kv_cache_dtype", "kv_cache_dtype_skip_layers")
 
 
 def compare_workers(

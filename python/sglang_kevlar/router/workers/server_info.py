@@ -16,7 +16,10 @@ from sglang_kevlar.router.workers.probe import ServerInfo, UnusableWorkerError, 
 
 #: The ``/server_info`` fields that must match for workers to resume each other's responses. The model path is not among
 #: them, because hosts may store a model in different directories: an equal served model name then identifies it.
-_MUST_MATCH = ("tokenizer_path", "revision", "dtype", "quantization", "kv_cache_dtype", "is_embedding")
+_MUST_MATCH = (
+    *("tokenizer_path", "revision", "dtype", "quantization", "kv_cache_dtype", "kv_cache_dtype_skip_layers"),
+    "is_embedding",
+)
 
 
 #: The fields of the request body, by route. For a route that is missing here they are unknown.
@@ -62,6 +65,10 @@ class ServerFacts:
     @property
     def is_before_1_0(self) -> bool:
         return self.version.startswith("0.")
+
+    @cached_property
+    def is_before_1_0_2(self) -> bool:
+        return [int(number) for number in re.findall(r"\d+", self.version)[:3]] < [1, 0, 2]
 
     @cached_property
     def writes_records(self) -> bool:

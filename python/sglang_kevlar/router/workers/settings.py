@@ -30,11 +30,11 @@ _EXTRA_SETTINGS = frozenset(
 _NOT_ADOPTED = {
     "how the worker listens and starts": """
         host port *api_key ssl_* enable_ssl_refresh *http2* *grpc* enable_http_worker_reuseport fastapi_root_path
-        sidecar* *warmup* checkpoint_* file_storage_path *tokenizer_worker_num""",
+        sidecar* *warmup* checkpoint_* file_storage_path *tokenizer_worker_num plaintext_listener_routes""",
     "no worker decides which code runs in the router, or where the router connects": "trust_remote_code tool_server",
     "how fast the worker tokenizes and preprocesses": """
         batch_notify_size *dynamic_batch_tokenizer* *tokenizer_batch_* mm_*_worker_num mm_preprocess_cache_size_mb
-        mm_feature_transport""",
+        mm_feature_transport mm_feature_shm_budget_mb mm_decode_slots mm_preprocessing_device""",
     "how the worker loads weights": """
         load_format model_loader_* *weight_load* modelopt_* modelexpress_* download_dir model_checksum decrypted_*
         delete_ckpt_* weight_cache_* engine_info_* *_cpu_backup enable_memory_saver""",
@@ -43,7 +43,7 @@ _NOT_ADOPTED = {
         strip_thinking_cache enable_streaming_session mm_attention_backend mm_enable_dp_encoder *mm*_cache* *mm_inputs*
         enable_fp32_lm_head enable_tf32_matmul *watermark* *swa_bounded_replay disable_outlines_disk_cache
         lora_backend lora_use_* lora_strict_* lora_drain_* *lora_eviction_policy *_loras max_loras_per_batch
-        max_lora_chunk_size enable_lora_overlap_loading""",
+        max_lora_chunk_size enable_lora_overlap_loading dsv41_lora_* kv_cache_dtype_skip_layers""",
 }
 _PATTERNS = [pattern for patterns in _NOT_ADOPTED.values() for pattern in patterns.split()]
 

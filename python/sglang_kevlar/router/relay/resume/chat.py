@@ -25,6 +25,7 @@ class ChatStream(RelayedStream):
     def __init__(
         self, path: str, body: bytes, request: dict[str, Any], facts: ServerFacts, settings: ResumeSettings
     ) -> None:
+        request = chat_request.as_worker_reads(request, facts)
         super().__init__(path, body, request, facts, settings)
         self._needs_luck = chat_plan.needs_luck(request, facts, settings)
         self._progress = ChatProgress()

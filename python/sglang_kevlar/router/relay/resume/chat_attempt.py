@@ -22,6 +22,7 @@ from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError, Replay
 from sglang_kevlar.router.relay.resume.sampling import Stops
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError
 from sglang_kevlar.router.relay.resume.usage import reasoning_count, wants_continuous_usage, with_counts
+from sglang_kevlar.router.shared.text import REGEX_WINDOW_CHARACTERS
 
 Event = dict[str, Any]
 
@@ -155,6 +156,7 @@ class ChatAttempt:
         prefix: ChatPrefix,
         choices: Sequence[ResumedChoice],
         write: Callable[[Event], None],
+        stops: Stops,
     ) -> None:
         """``request`` is the client's. ``choices`` are in the order of their indexes in the worker's response."""
         self.prefix = prefix
@@ -172,9 +174,9 @@ class ChatAttempt:
         self._is_checked = not prefix.tokens or prefix.is_raw
         #: whether the response is past its reasoning, of which the worker's parser has not seen the start marker
         self._is_after_reasoning = prefix.last_kind == CONTENT and prefix.reasoning_tokens is not None
-        self._stops = Stops(request)
+        self._stops = stops
         #: the text around the end of the prompt, while a stop string or pattern may still span that end
-        self._stop_window = prefix.text[-Stops.REGEX_WINDOW_CHARACTERS :] if self._stops else ""
+        self._stop_window = prefix.text_for(stops)[-REGEX_WINDOW_CHARACTERS:] if stops else ""
 
     def take(self, events: bytes) -> bool:
         """See `Worker.stream`. Raises CannotResumeError."""
@@ -241,14 +243,14 @@ class ChatAttempt:
         """End ``choice`` at a stop string or pattern that begins in the prompt. Returns whether there is one."""
         if not self._stop_window:
             return False
-        for kind in (REASONING, CONTENT):
+        for kind in (CONTENT,) if self._stops.skips_reasoning else (REASONING, CONTENT):
             before = self._stop_window
             self._stop_window += choice["delta"].get(kind) or ""
             if (matched := self._stops.match(self._stop_window, len(before))) is not None:
-                choice["delta"][kind] = self._stops.trim(self._stop_window, matched)[len(before) :]
+                choice["delta"][kind] = self._stops.trim(self._stop_window, matched, len(before))[len(before) :]
                 choice.update(finish_reason="stop", matched_stop=matched)
                 return True
-        if len(self._stop_window) > 2 * Stops.REGEX_WINDOW_CHARACTERS:
+        if len(self._stop_window) > 2 * REGEX_WINDOW_CHARACTERS:
             self._stop_window = ""
         return False
 
@@ -261,7 +263,9 @@ def whole_usage(usage: Event, prefix: ChatPrefix) -> Event:
     if reasoning is None:
         # SGLang 0.5 counts one reasoning token in an empty response.
         reasoning = min(reasoning_count(usage), usage["completion_tokens"])
-        reasoning += prefix.completion_tokens if reasoning or prefix.last_kind == REASONING else 0
+        is_uncounted = prefix.may_be_uncounted and usage["completion_tokens"] > 0
+        is_reasoning = reasoning or (prefix.last_kind == REASONING and not is_uncounted)
+        reasoning += prefix.completion_tokens if is_reasoning else 0
     prompt = usage["prompt_tokens"] - prefix.tokens
     completion = usage["completion_tokens"] + prefix.completion_tokens
     whole = _with_reasoning_counts(usage, prompt, completion, min(reasoning, completion))

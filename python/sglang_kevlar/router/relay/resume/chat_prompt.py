@@ -8,19 +8,22 @@ events one by one mostly does. Those tokens are sent as ``input_ids`` too, where
 
 from __future__ import annotations
 
+import itertools
 import unicodedata
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from sglang_kevlar.core import request_fields
 from sglang_kevlar.router.relay.resume import chat_request
-from sglang_kevlar.router.relay.resume.chat_history import REASONING, Piece
+from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, Piece
 from sglang_kevlar.router.relay.resume.chat_request import Request
 from sglang_kevlar.router.relay.resume.output_format import OutputFormat
+from sglang_kevlar.router.relay.resume.sampling import Stops
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ReasoningMarkers, Worker, WorkerRefusedError
 from sglang_kevlar.router.relay.resume.worker_text import detokenize, tokenize, tokenize_chat, tokens_by_piece
 from sglang_kevlar.router.shared.carry_over import History, carry_over
+from sglang_kevlar.router.workers.server_info import ServerFacts
 
 CHAT_PATH = "/v1/chat/completions"
 WHY_APPROXIMATE = "it resumed from its text, whose tokens may be split differently"
@@ -49,6 +52,14 @@ class ChatPrefix:
     is_raw: bool = False
     #: a clause that names the parameters which `body` does not carry over exactly; empty if there are none
     inexact: str = ""
+    #: the end of `text` that follows the reasoning
+    content: str = ""
+    #: whether the first worker may have counted no reasoning tokens, although its parser has found reasoning
+    may_be_uncounted: bool = False
+
+    def text_for(self, stops: Stops) -> str:
+        """The end of `text` in which ``stops`` may match."""
+        return self.content if stops.skips_reasoning else self.text
 
 
 async def end_of_prompt(worker: Worker, prompt: list[int]) -> str:
@@ -119,6 +130,12 @@ async def continuation(
         if not has_input_ids:
             raise CannotResumeError("it was cut in a second block of reasoning")
         body = with_final_message(request, markers.start)
+    is_own_message = _continued_text(request) is not None
+    counts_by_message = not worker.facts.is_before_1_0_2
+    if counts_by_message and markers and has_input_ids and not (closed or is_own_message or markers.start in text):
+        # The worker takes a continued message for reasoning only if the start marker is in that message.
+        is_open = pieces[-1].kind == REASONING or await opens_reasoning(worker, prompt, markers.start)
+        body = with_final_message(request, markers.start + text) if is_open else body
     must_not_think = bool(closed) and await _needs_thinking_off(worker, request, has_input_ids)
     if has_input_ids:
         reasoning = await tokens_by_piece(worker, texts[:closed], output.control_tokens)
@@ -135,9 +152,21 @@ async def continuation(
     rest = carry_over(body, history, worker.facts, unlisted=unlisted_field(request, worker))
     limit = chat_request.token_limit(request) or count
     reasoning_tokens = len(reasoning) if closed else None
-    return ChatPrefix(
-        rest.params, text, count, min(count, limit), pieces[-1].kind, reasoning_tokens, inexact=rest.why_approximate
-    )
+    prefix = ChatPrefix(rest.params, text, count, min(count, limit), pieces[-1].kind, reasoning_tokens)
+    content = last_content(request, worker.facts, pieces, markers)
+    may_be_uncounted = counts_by_message and is_own_message
+    return replace(prefix, inexact=rest.why_approximate, content=content, may_be_uncounted=may_be_uncounted)
+
+
+def last_content(
+    request: Request, facts: ServerFacts, pieces: Sequence[Piece], markers: ReasoningMarkers | None
+) -> str:
+    """The text of ``pieces`` that is known to follow the reasoning."""
+    after = itertools.takewhile(lambda piece: piece.kind == CONTENT, reversed(pieces))
+    text = "".join(piece.text for piece in reversed(list(after)))
+    if markers is None or chat_request.separates_reasoning(request, facts):
+        return text
+    return text.partition(markers.end)[2]
 
 
 async def _needs_thinking_off(worker: Worker, request: Request, has_input_ids: bool) -> bool:
@@ -149,7 +178,10 @@ async def _needs_thinking_off(worker: Worker, request: Request, has_input_ids: b
                 "with --enable-strict-thinking, the chat route would take its content for reasoning"
             )
         return True
-    # With thinking on, a grammar would wait for an end marker.
+    # With thinking on, a grammar would wait for an end marker. From 1.0.2 on, the usage no longer shows that.
+    is_unobservable = not worker.facts.is_before_1_0_2 and chat_request.has_grammar(request)
+    if is_unobservable and not (has_input_ids and await _has_thinking_option(worker)):
+        raise CannotResumeError("the worker would not apply its grammar at the right position")
     return chat_request.has_tools(request) or chat_request.has_value_grammar(request)
 
 

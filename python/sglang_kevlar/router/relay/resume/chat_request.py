@@ -95,16 +95,24 @@ def lost_parameter(request: Request) -> str:
 
 
 def needs_whole_response(request: Request, facts: ServerFacts) -> bool:
-    """Whether the worker returns data about all output tokens, or rewrites the message at its end."""
+    """Whether the worker returns data about all output tokens, rewrites the message at its end, or runs tools."""
     template_kwargs = request.get("chat_template_kwargs")
     # The events of a chat have no token ids, so the router cannot join such data as it does for the other routes.
     rows = (request_fields.FIELDS.get(name) for name, value in request.items() if name.startswith("return_") and value)
     return bool(
         any(row is None or row.effect is not Effect.STATELESS for row in rows)
+        or request.get("web_search_options") is not None
         or (isinstance(template_kwargs, dict) and template_kwargs.get("force_nonempty_content"))
         or facts.info.get("return_input_ids")
         or facts.info.get("return_output_ids")
     )
+
+
+def as_worker_reads(request: dict[str, Any], facts: ServerFacts) -> dict[str, Any]:
+    """From 1.0.2 on, ``"prefix": true`` in a final assistant message stands for ``continue_final_message``."""
+    last = next(reversed(_messages(request)), {})
+    is_prefix = last.get("prefix") is True and str(last.get("role")).lower() == "assistant"
+    return request | {"continue_final_message": True} if is_prefix and not facts.is_before_1_0_2 else request
 
 
 def body_with_seed(body: bytes, request: Request, seed: int) -> bytes:

@@ -133,7 +133,7 @@ class ChatResume:
             step, attempt = steps.pop(0), None
             try:
                 attempt, send, why_approximate = await self._prepare(request, choice, step, unseen)
-                stop = _end_at_limit_or_stop(request, attempt.prefix, choice.pieces[: step.kept])
+                stop = _end_at_limit_or_stop(self._stops(), attempt.prefix, choice.pieces[: step.kept])
                 await self._run(attempt, send)
             except CannotResumeError as error:
                 if choice.is_finished and isinstance(error, ReplayDivergedError) and attempt and attempt.usage:
@@ -211,7 +211,10 @@ class ChatResume:
             if self.write(event):
                 self.progress.replay_starts[new["index"]] = kept
 
-        return ChatAttempt(self.request, prefix, choices, write)
+        return ChatAttempt(self.request, prefix, choices, write, self._stops())
+
+    def _stops(self) -> sampling.Stops:
+        return sampling.Stops(self.request, self.worker.facts)
 
     async def _run(self, attempt: ChatAttempt, send: Send) -> None:
         await send(attempt.prefix.body, attempt.take)
@@ -261,11 +264,12 @@ def _pinned_fields(request: dict[str, Any], choice: DeliveredChoice) -> Event:
     raise NotApplicableError("the part that was already sent does not fit its schema")
 
 
-def _end_at_limit_or_stop(request: dict[str, Any], prefix: ChatPrefix, pieces: Sequence[Piece]) -> str | None:
+def _end_at_limit_or_stop(stops: sampling.Stops, prefix: ChatPrefix, pieces: Sequence[Piece]) -> str | None:
     """If the response has ended with ``pieces``, its request only counts the prompt. Returns the stop that matched."""
     if not pieces:
         return None
-    stop = sampling.Stops(request).match(prefix.text, len(prefix.text) - len(pieces[-1].text))
+    text = prefix.text_for(stops)
+    stop = stops.match(text, len(text) - len(pieces[-1].text)) if text or not stops.skips_reasoning else None
     if prefix.is_raw and stop is not None:
         prefix.body["sampling_params"].update(max_new_tokens=0, min_new_tokens=0)
     elif stop is not None or prefix.body.get("max_completion_tokens") == 0:

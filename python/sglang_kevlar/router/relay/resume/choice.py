@@ -103,6 +103,12 @@ class Choice(ABC):
         """Whether a request that begins after ``offset`` tokens continues the reasoning, as far as the events show."""
         return self.reasoning_tokens is not None and self.reasoning_tokens >= min(offset + 1, len(self.tokens))
 
+    @property
+    def active_stops(self) -> Stops:
+        """The stops that may match across the end of the delivered tokens."""
+        is_suspended = self.stops.skips_reasoning and self.is_reasoning_at(len(self.tokens))
+        return Stops({}) if is_suspended else self.stops
+
     async def echo_length(self, worker: Worker) -> int:
         """How many characters at the start of `text` repeat the prompt."""
         return 0

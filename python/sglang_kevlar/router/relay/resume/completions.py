@@ -197,7 +197,7 @@ class CompletionChoice(Choice):
         """``params``: the whole request for this choice alone. ``facts``: of the first worker."""
         # The Rust server of 1.0 ignores stop_regex and no_stop_trim on this route.
         is_rust_1_0 = facts.info.get("frontend") == "rust" and facts.version.startswith("1.0.")
-        stops = sampling.Stops({"stop": params.get("stop")} if is_rust_1_0 else params)
+        stops = sampling.Stops({"stop": params.get("stop")} if is_rust_1_0 else params, facts)
         super().__init__(prompt, params, traits(params, facts), stops)
         self._has_template = bool(facts.info.get("completion_template"))
         self._reports_cache = prompt_usage.reports_cache(facts)

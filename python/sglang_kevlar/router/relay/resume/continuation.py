@@ -44,13 +44,16 @@ class Continuation:
 
     def __init__(self, choice: Choice, worker: Worker, client: Client, settings: ResumeSettings) -> None:
         self._choice, self._worker, self._client, self._settings = choice, worker, client, settings
-        self._stops = choice.stops
         self._is_repeatable = sampling.is_repeatable(choice.params, worker.facts, choice.seed_field)
         self._bridge_tokens = itertools.cycle(_BRIDGE_TOKENS)
         self._must_replay = False
         self._echo_length = 0
         #: A number of tokens, and their text. Only later tokens are decoded.
         self._anchor = 0, ""
+
+    @property
+    def _stops(self) -> sampling.Stops:
+        return self._choice.active_stops
 
     @property
     def _delivered_text(self) -> str:
@@ -185,14 +188,14 @@ class Continuation:
             count, matched = stop
             held, tokens = held.tokens_between(0, count - len(self._choice.tokens)), tokens[:count]
             finish = {"type": "stop", "matched": matched}
-        elif tokens[-1:] == [matched] and not self._stops.keeps_match:
+        elif tokens[-1:] == [matched] and not self._choice.stops.keeps_match:
             tokens.pop()
         text = await self._text_of(tokens)
         if finish is None:
             text = text.rstrip(REPLACEMENT_CHARACTER)
             text = text[: len(text) - self._stops.partial_length(text)]
         elif isinstance(matched, str):
-            text = self._stops.trim(text, matched)
+            text = self._choice.stops.trim(text, matched, len(delivered))
         if not _agree(text, delivered):
             raise NeedsReplayError
         self._deliver(replace(held, text=text[len(delivered) :], finish=finish), offset)

@@ -142,13 +142,16 @@ class GenerateChoice(Choice):
         """``body``: the request for this choice's prompt alone. ``facts``: of the first worker."""
         params = params_of_sample(body["sampling_params"], sample, facts, SEED_FIELD)
         prompt = body["input_ids"] if body.get("text") is None else body["text"]
-        stops = sampling.Stops(params, trims_patterns=facts.info.get("frontend") != "rust")
+        stops = sampling.Stops(params, facts, trims_patterns=facts.info.get("frontend") != "rust")
         super().__init__(prompt, params, generate_request.traits(body, facts), stops)
         #: None if the request has one choice, whose events have no index
         self.index: int | None = None
         self.other_fields = {name: value for name, value in body.items() if name not in ("text", "input_ids", "rid")}
         self._is_cumulative = facts.repeats
-        if body.get("require_reasoning") and facts.info.get("reasoning_parser"):
+        has_initial_state = not facts.is_before_1_0_2 and body.get("initial_reasoning_state") not in (None, "closed")
+        #: whether a request that begins later must say if it begins in reasoning
+        self._sends_reasoning_state = has_initial_state or stops.skips_reasoning
+        if (body.get("require_reasoning") or self._sends_reasoning_state) and facts.info.get("reasoning_parser"):
             self.reasoning_tokens = 0
         #: the `_PROMPT_META` and ``prompt_token_ids`` of the newest event
         self._prompt_meta: Json = {"id": body["rid"]} if body.get("rid") else {}
@@ -193,7 +196,9 @@ class GenerateChoice(Choice):
             body.pop("logprob_start_len", None)
             body.pop("return_prompt_token_ids", None)
         if offset and self.reasoning_tokens is not None and not self.is_reasoning_at(offset):
-            del body["require_reasoning"]
+            body.pop("require_reasoning", None)
+        if offset and self._sends_reasoning_state:
+            body["initial_reasoning_state"] = "open" if self.is_reasoning_at(offset) else "closed"
         return body
 
     def reader(self, facts: ServerFacts) -> Callable[[Json], Output | None]:

@@ -30,6 +30,8 @@ class DeliveredMessage(Delivered):
         self.output = via_chat.DeliveredOutput()
         #: the index of the last block, and its type; empty once that block has ended
         self.index, self.open_type = -1, ""
+        #: the ids of the calls that the worker has run itself, by the index of the block that has their result
+        self._server_calls: dict[int, str] = {}
 
     @property
     def prompt_tokens(self) -> int:
@@ -54,6 +56,8 @@ class DeliveredMessage(Delivered):
 
     def _open(self, index: int, block: Event) -> None:
         self.index, self.open_type = index, block["type"]
+        if block["type"] == "server_tool_use":
+            self._server_calls[index + 1] = block["id"]
         if block["type"] == "tool_use":
             self.output.open_call(block["id"], block["name"])
         else:
@@ -66,6 +70,8 @@ class DeliveredMessage(Delivered):
             return None if self.message else event
         if event["type"] == "error":
             self._check_error_is_new()
+        if "tool_use_id" in event.get("content_block", ()) and (call_id := self._server_calls.get(event["index"])):
+            event = event | {"content_block": event["content_block"] | {"tool_use_id": call_id}}
         shape, text = _shape_and_text(event)
         if text is None:
             return event if self._filter.is_new(shape) else None
@@ -106,7 +112,8 @@ class MessagesStream(via_chat.ChatLikeStream):
         if delivered.has_stop_reason:
             self.write(client, {"type": "message_stop"})
         elif delivered.output.can_continue and (chat := await self._equivalent_chat(worker, delivered)):
-            events = messages_as_chat.MessageEvents(delivered.index, delivered.open_type)
+            reported_stops = () if worker.facts.is_before_1_0_2 else chat.get("stop", ())
+            events = messages_as_chat.MessageEvents(delivered.index, delivered.open_type, reported_stops)
             await self.continue_as_chat(worker, client, chat, delivered.output, events)
         else:
             await self.replay(worker, client, delivered)

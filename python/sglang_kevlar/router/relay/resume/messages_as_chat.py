@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
 from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING
@@ -25,6 +25,8 @@ _KNOWN_FIELDS = frozenset((*_SAME_FIELDS, *_TRANSLATED_FIELDS, "stream", "metada
 #: by the field of a chat's delta; a block keeps its text in the field that is named like its type
 BLOCK_TYPES = {REASONING: "thinking", CONTENT: "text"}
 _STOP_REASONS = {"stop": "end_turn", "length": "max_tokens", "tool_calls": "tool_use"}
+#: From 1.0.2 on, the worker runs these between turns, and the client does not get their whole results.
+_WEB_TOOLS = ("web_search_", "web_fetch_")
 #: Where a chat has earlier thinking: in the content between these markers, in ``reasoning_content``, or nowhere.
 ThinkingPlacement: TypeAlias = ReasoningMarkers | Literal["field", "dropped"]
 
@@ -34,6 +36,9 @@ def chat_requests(request: Mapping[str, Any], facts: ServerFacts, settings: Resu
     check_fields(request, "/v1/messages", facts, _KNOWN_FIELDS)
     chat = {name: request[name] for name in _SAME_FIELDS if request.get(name) is not None}
     chat |= _output_fields(request) | _tool_fields(request, facts)
+    may_think = (request.get("thinking") or {}).get("type") != "disabled"
+    if "stop" in chat and may_think and not facts.is_before_1_0_2:
+        chat["ignore_stop_in_reasoning"] = True
     blocks = (block for each in request["messages"] if isinstance(each["content"], list) for block in each["content"])
     # SGLang puts earlier thinking into the content, with its markers, unless the chat template has a place for it.
     # Without a reasoning parser it knows no markers, and drops the thinking.
@@ -82,7 +87,10 @@ def _output_fields(request: Mapping[str, Any]) -> Event:
 
 
 def _tool_fields(request: Mapping[str, Any], facts: ServerFacts) -> Event:
-    # SGLang ignores the tools that Anthropic's servers run, which have no schema.
+    types = (str(tool.get("type")) for tool in request.get("tools") or ())
+    if not facts.is_before_1_0_2 and any(each.startswith(_WEB_TOOLS) for each in types):
+        raise UntranslatableError
+    # SGLang ignores the other tools that Anthropic's servers run, which have no schema.
     functions = [_function(tool, facts) for tool in request.get("tools") or () if "input_schema" in tool]
     if not functions:
         return {}
@@ -173,8 +181,14 @@ def _assistant_message(blocks: list[Event], placement: ThinkingPlacement) -> Eve
 
 
 class MessageEvents(ChatTranslator):
-    def __init__(self, index: int, block_type: str) -> None:
-        """``index``: of the last block. ``block_type``: its type; empty if it has ended."""
+    def __init__(self, index: int, block_type: str, reported_stops: Sequence[str] = ()) -> None:
+        """
+        Args:
+            index: of the last block.
+            block_type: its type; empty if it has ended.
+            reported_stops: the stop sequences that the worker would name as the reason for the end.
+        """
+        self._reported_stops = reported_stops
         self._index = index
         self._block_type = block_type
 
@@ -194,10 +208,13 @@ class MessageEvents(ChatTranslator):
             raise CannotResumeError("the worker that resumed it sent text inside a tool call")
         yield self._delta({"type": "input_json_delta", "partial_json": text})
 
-    def finish(self, reason: str, usage: Event) -> Iterator[Event]:
+    def finish(self, reason: str, usage: Event, matched: object = None) -> Iterator[Event]:
         counts = {"output_tokens": usage["completion_tokens"]}
+        delta: Event = {"stop_reason": _STOP_REASONS[reason]}
+        if reason == "stop" and matched in self._reported_stops:
+            delta = {"stop_reason": "stop_sequence", "stop_sequence": matched}
         yield from self._close_block()
-        yield {"type": "message_delta", "delta": {"stop_reason": _STOP_REASONS[reason]}, "usage": counts}
+        yield {"type": "message_delta", "delta": delta, "usage": counts}
         yield {"type": "message_stop"}
 
     def _close_block(self) -> Iterator[Event]:

@@ -11,6 +11,7 @@ import json
 import re
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from sglang_kevlar.router.relay.resume import chat_prompt, chat_request, sampling, sse, template_turns, worker_text
@@ -114,7 +115,9 @@ class RawChat:
         limit = chat_request.token_limit(request) or len(tokens)
         count = len(tokens)
         text, kind = "".join(texts), self._raw.kind
-        return ChatPrefix(body, text, count, min(count, limit), kind, reasoning_tokens, is_raw=True, inexact=inexact)
+        prefix = ChatPrefix(body, text, count, min(count, limit), kind, reasoning_tokens, is_raw=True, inexact=inexact)
+        content = chat_prompt.last_content(request, worker.facts, self._texts, None)
+        return replace(prefix, content=content + (self._calls_text or ""))
 
     async def _is_preamble(self, prompt: list[int], reasoning: Sequence[Piece]) -> bool:
         """Whether the delivered content precedes tool calls. Until a call begins, the events do not show that.
@@ -136,7 +139,10 @@ class RawChat:
         params |= {new: request[old] for old, new in _RENAMED_PARAMETERS.items() if request.get(old) is not None}
         params["max_new_tokens"] = request.get("max_completion_tokens") or request.get("max_tokens")
         params |= {"skip_special_tokens": False, "spaces_between_special_tokens": False}
-        if (schema := chat_request.value_schema(request)) is not None:
+        if sampling.Stops(request, facts).skips_reasoning:
+            params["ignore_stop_in_reasoning"] = True
+        # A response that has begun a tool call has chosen that in place of a value.
+        if (schema := chat_request.value_schema(request)) is not None and not self._calls:
             params["json_schema"] = json.dumps(schema)
         is_reasoning, unlisted = self._raw.kind == REASONING, chat_prompt.unlisted_field(request, self._worker)
         rest = carry_over(params, History(prompt, tokens, is_reasoning), facts, request, unlisted=unlisted)

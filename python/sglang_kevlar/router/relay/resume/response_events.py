@@ -89,7 +89,7 @@ class ResponseEvents(ChatTranslator):
         if text:
             yield from self._delta(text)
 
-    def finish(self, reason: str, usage: Event) -> Iterator[Event]:
+    def finish(self, reason: str, usage: Event, matched: object = None) -> Iterator[Event]:
         yield from self._close_item()
         cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
         counts = {

@@ -31,6 +31,8 @@ _PREFERRED_FIELDS = {
     **{name: name for name in ("custom_params", "repetition_penalty", "top_k", "min_p", "logit_bias")},
     "min_new_tokens": "min_tokens",
 }
+#: From 1.0.2 on, the worker runs these between turns, and the client does not get their results.
+_WEB_TOOLS = ("web_search", "web_search_preview", "web_fetch")
 #: This route's default, where a chat has 1. The model's generation config overrides both, but workers do not report it.
 _DEFAULT_TEMPERATURE = 0.7
 #: SGLang 0.5 generates this many tokens fewer than ``max_output_tokens``.
@@ -55,6 +57,8 @@ def chat_requests(request: Mapping[str, Any], facts: ServerFacts) -> Iterator[Ev
     """The chat requests of which one should be equivalent to ``request``. Raises UntranslatableError."""
     check_fields(request, "/v1/responses", facts, _KNOWN_FIELDS)
     if facts.info.get("reasoning_parser") == "gpt-oss":  # Harmony renders this route's prompt, and no other
+        raise UntranslatableError
+    if not facts.is_before_1_0_2 and any(tool["type"] in _WEB_TOOLS for tool in request.get("tools") or ()):
         raise UntranslatableError
     chat: Event = {"temperature": _DEFAULT_TEMPERATURE}
     preferred = facts.preferred_params

@@ -12,7 +12,7 @@ from typing import Any
 
 from sglang_kevlar.router.shared.carry_over import is_greedy as is_greedy
 from sglang_kevlar.router.shared.stop_patterns import StopPatterns
-from sglang_kevlar.router.shared.text import overlap
+from sglang_kevlar.router.shared.text import REGEX_WINDOW_CHARACTERS, overlap, stop_span
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
 #: From 1.0 on, the seeds of a request's ``n`` samples are this far apart.
@@ -44,11 +44,12 @@ def seed_of_sample(seed: int, sample: int, facts: ServerFacts) -> int:
 class Stops:
     """A request's stop strings and ``stop_regex``. A worker misses a match that begins in its prompt."""
 
-    #: A ``stop_regex`` match is searched within this many characters on either side of a failover.
-    REGEX_WINDOW_CHARACTERS = 1024
-
-    def __init__(self, params: Mapping[str, Any], trims_patterns: bool = True) -> None:
-        """``trims_patterns``: False for the Rust server; see `trim`."""
+    def __init__(
+        self, params: Mapping[str, Any], facts: ServerFacts | None = None, trims_patterns: bool = True
+    ) -> None:
+        """``facts``: of the worker. ``trims_patterns``: False for the Rust server before 1.0.2; see `trim`."""
+        self._trims_matches = facts is not None and not facts.is_before_1_0_2
+        self.skips_reasoning = self._trims_matches and bool(params.get("ignore_stop_in_reasoning"))
         self._trims_patterns = trims_patterns
         self.strings = _as_list(params.get("stop"))
         self.regexes = StopPatterns(_as_list(params.get("stop_regex")))
@@ -66,10 +67,13 @@ class Stops:
         for string in self.strings:
             if string in text[max(0, checked - len(string) + 1) :]:
                 return string
-        return self.regexes.first_match(text, max(0, checked - self.REGEX_WINDOW_CHARACTERS), ends_after=checked)
+        return self.regexes.first_match(text, max(0, checked - REGEX_WINDOW_CHARACTERS), ends_after=checked)
 
-    def trim(self, text: str, matched: str) -> str:
-        """The final text. Like SGLang, this looks for a pattern literally, so the match of a regex usually stays."""
+    def trim(self, text: str, matched: str, checked: int = 0) -> str:
+        """The final text. Before 1.0.2, SGLang looks for a pattern literally, so the match of a regex usually stays."""
+        if self._trims_matches:
+            start, end = stop_span(text, checked, matched, matched not in self.strings) or (len(text), len(text))
+            return text[:end] if self.keeps_match else text[:start]
         if not self._trims_patterns and matched not in self.strings:
             return text
         before, found, _ = text.partition(matched)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from sglang_kevlar.router.relay.resume.choice import Choice, Output
 from sglang_kevlar.router.relay.resume.replay import ReplayDivergedError, ReplayFilter
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError
-from sglang_kevlar.router.shared.text import StopRegexes
+from sglang_kevlar.router.shared.text import REGEX_WINDOW_CHARACTERS, StopRegexes
 
 
 class NeedsReplayError(CannotResumeError):
@@ -28,10 +28,10 @@ class Segment:
         self._text = ReplayFilter(delivered_text)
         self._has_only_text = not choice.tokens
         self._unsent_text = text
-        stops = self._stops = choice.stops
+        stops = self._stops = choice.active_stops
         self._is_clean, self._is_last = is_clean, is_last
         #: the text in which a ``stop_regex`` may match across the boundary, and for how many more tokens
-        self._watched_text = text[-stops.REGEX_WINDOW_CHARACTERS :]
+        self._watched_text = text[-REGEX_WINDOW_CHARACTERS:]
         self._watched_tokens = StopRegexes.MAX_TOKENS if offset and stops.regexes else 0
         #: the new tokens that the client has not received
         self.held: Output | None = None

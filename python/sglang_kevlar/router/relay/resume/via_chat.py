@@ -105,8 +105,8 @@ class ChatTranslator(ABC):
         """More of the last call's arguments."""
 
     @abstractmethod
-    def finish(self, reason: str, usage: Event) -> Iterator[Event]:
-        """The last events."""
+    def finish(self, reason: str, usage: Event, matched: object = None) -> Iterator[Event]:
+        """The last events. ``matched``: the stop string or token that has ended the chat."""
 
 
 class ChatLikeStream(TypedEventStream):
@@ -177,7 +177,7 @@ class ChatLikeStream(TypedEventStream):
             reason, usage = last_events[0]["choices"][0]["finish_reason"], last_events[-1]["usage"]
             if reason not in ("stop", "length", "tool_calls"):
                 raise CannotResumeError("the worker that resumed it did not finish it")
-            for event in to.finish(reason, usage):
+            for event in to.finish(reason, usage, last_events[0]["choices"][0].get("matched_stop")):
                 self.write(client, event)
         self.check_is_complete()
 

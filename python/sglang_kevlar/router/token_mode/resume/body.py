@@ -47,7 +47,7 @@ _HANDLED = {
     "return_flat_raw_top_logprobs",  # the frontend builds this format
 }
 #: Fields that the HTTP API lacks, or whose results do not fit into a worker group's messages.
-_NOT_SENT = {"positional_embed_overrides", "return_sampling_mask"}
+_NOT_SENT = {"positional_embed_overrides", "return_sampling_mask", "return_sampling_logprobs"}
 #: Values other than the default that SGLang fills in when the client omits a field.
 _OMITTED_VALUES: dict[str, tuple[object, ...]] = {"logprob_start_len": (-1,), "top_logprobs_num": (0,)}
 
@@ -60,6 +60,8 @@ def sampling(params: SamplingParams) -> dict[str, Any]:
         value = getattr(params, name)
         if name not in _FRONTEND_ONLY and value != getattr(_DEFAULTS, name) and value not in ([], set()):
             given[_API_NAMES.get(name, name)] = sorted(value) if isinstance(value, set) else msgspec.to_builtins(value)
+    if "stop" not in given and "stop_regex" not in given:
+        given.pop("ignore_stop_in_reasoning", None)  # the Messages API sets it for nearly every request
     return given
 
 
@@ -110,6 +112,9 @@ def asked(
         body |= _for_observability(original, server)
     if isinstance(original, EmbeddingReqInput) and original.is_cross_encoder_request:
         body = {"rid": message.rid, "text": original.text, "is_cross_encoder_request": True}
+    if server.is_before_1_0_2:
+        # The frontend derives it for every chat. Such a worker follows ``require_reasoning``, as for its own chats.
+        body.pop("initial_reasoning_state", None)
     missing = body.keys() - server.fields.get(route, body.keys())
     if missing:
         raise CannotSendError(f"{', '.join(sorted(missing))}: SGLang {server.version} does not support it")

@@ -16,7 +16,7 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang_kevlar.core import request_fields
 from sglang_kevlar.core.request_fields import GRAMMARS, Effect
 from sglang_kevlar.router.shared import penalties
-from sglang_kevlar.router.shared.carry_over import History, carry_over
+from sglang_kevlar.router.shared.carry_over import History, all_reasons, carry_over
 from sglang_kevlar.router.shared.errors import CannotResumeError
 from sglang_kevlar.router.token_mode.resume import grammar, reasoning
 from sglang_kevlar.router.token_mode.resume.body import sampling, with_media_placeholders
@@ -26,6 +26,8 @@ from sglang_kevlar.router.workers.server_info import ServerFacts
 #: A token with this ``logit_bias`` is sampled only if no other token is allowed. Minus infinity would crash the worker
 #: in that case.
 _LAST_RESORT_BIAS = -1e4
+_IGNORE_STOP = "ignore_stop_in_reasoning"
+_INITIAL_STATE = "initial_reasoning_state"
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,8 @@ class Segment:
     approximate: str = ""
     #: Whether the response is complete when this segment reaches its length limit.
     last: bool = True
+    #: The first of the tokens before `offset` at which a stop may begin.
+    stops_start: int = 0
 
 
 def resumes_exactly(message: Any) -> bool:
@@ -64,6 +68,26 @@ def next_segment(
     ``asked``: the body without tokens and sampling parameters (`body.asked`). ``no_replay_reason``: if not empty, why
     the request must not be replayed from its start.
     """
+    segment = _next_segment(message, asked, tokens, model, server, no_replay_reason)
+    given = segment.body["sampling_params"]
+    if _IGNORE_STOP not in given or not server.is_before_1_0_2:
+        return segment
+    # The worker would refuse the field, and with it every request of the Messages API that has stop sequences.
+    del given[_IGNORE_STOP]
+    if not model.think_end or request_fields.lookup_in(message)(_INITIAL_STATE) == "closed":
+        return segment
+    why = f"{_IGNORE_STOP}: SGLang {server.version} does not support it"
+    return replace(segment, approximate=all_reasons(segment.approximate, why))
+
+
+def _next_segment(
+    message: TokenizedGenerateReqInput,
+    asked: Mapping[str, Any],
+    tokens: Sequence[int],
+    model: Model,
+    server: ServerFacts,
+    no_replay_reason: str,
+) -> Segment:
     if tokens and (lost := _lost_field(message)):
         raise CannotResumeError(f"{lost}: the data for the delivered tokens was lost with the worker")
     params = message.sampling_params
@@ -127,6 +151,10 @@ def _after_tokens(
         if no_replay_reason:
             raise CannotResumeError("it is too close to the end of the context")
         tokens = tokens[:-excess]
+    given = sampling(params)
+    tracking = _tracking(message, asked, given, model, server)
+    if tracking is not None and not no_replay_reason:
+        tokens = tokens[: len(tokens) - tracking.partial_marker_length(tokens)]
     reasoning_state = None
     if message.require_reasoning:
         end = reasoning.end_of(params.custom_params, model.think_end)
@@ -138,7 +166,7 @@ def _after_tokens(
             tokens = tokens[: len(tokens) - reasoning.partial_end_length(tokens, end)]
     is_reasoning = reasoning_state is not None and not reasoning_state.ended
     history = History(prompt, tokens, is_reasoning)
-    rest = carry_over(sampling(params), history, server, asked, can_refresh=True, in_token_mode=True)
+    rest = carry_over(given, history, server, asked, can_refresh=True, in_token_mode=True)
     given, refresh_after = rest.params, rest.refresh_after
     _shorten_grammar(message, tokens, reasoning_state, given, model, server)
     approximate = f"{rest.inexact}: {no_replay_reason}" if rest.inexact and no_replay_reason else rest.why_approximate
@@ -147,7 +175,31 @@ def _after_tokens(
         given["max_new_tokens"], last = refresh_after, False
     body |= {"input_ids": [*prompt, *tokens], "sampling_params": given}
     reasoning_tokens = 0 if reasoning_state is None else min(reasoning_state.tokens, len(tokens))
-    return Segment(body, len(tokens), reasoning_tokens, approximate, last)
+    stops_start = 0
+    if tracking is not None and tokens:
+        tracked = tracking.state_of(tokens)
+        body[_INITIAL_STATE] = "closed" if tracked.ended else "open"
+        reasoning_tokens = tracked.tokens
+        stops_start = tracked.tokens if _IGNORE_STOP in given else 0
+    return Segment(body, len(tokens), reasoning_tokens, approximate, last, stops_start)
+
+
+def _tracking(
+    message: TokenizedGenerateReqInput,
+    asked: Mapping[str, Any],
+    given: Mapping[str, Any],
+    model: Model,
+    server: ServerFacts,
+) -> reasoning.Tracking | None:
+    """None if ``require_reasoning`` says all that the worker needs."""
+    initial, ignores_stops, markers = asked.get(_INITIAL_STATE), _IGNORE_STOP in given, model.think_markers
+    if server.is_before_1_0_2 or not (initial or ignores_stops):
+        return None
+    if initial is None:
+        initial = "open" if message.require_reasoning else "self_opened" if markers.opens_unasked else "closed"
+    end = reasoning.end_of(message.sampling_params.custom_params, model.think_end)
+    early_ends = [*markers.early_ends, *(markers.implicit_ends if ignores_stops else ())]
+    return reasoning.Tracking(initial, markers.start, end, early_ends)
 
 
 def _shorten_grammar(
@@ -188,7 +240,8 @@ def _apply_min_new_tokens(
     if remaining and not (server.reads_ebnf and any(name in given for name in GRAMMARS)):
         given["min_new_tokens"] = remaining
     elif remaining:
-        penalties.add_bias(given, ((end, _LAST_RESORT_BIAS) for end in (*model.ends, *(params.stop_token_ids or ()))))
+        ends = () if given.get("stop_token_ids_only") else model.ends
+        penalties.add_bias(given, ((end, _LAST_RESORT_BIAS) for end in (*ends, *(params.stop_token_ids or ()))))
         if given["max_new_tokens"] is None or remaining < given["max_new_tokens"]:
             given["max_new_tokens"] = remaining
             return False

@@ -88,8 +88,15 @@ class Event(msgspec.Struct):
         return {
             name: msgspec.json.decode(value)
             for name, value in fields.items()
-            if name not in _FRONTEND_FIELDS and "logprob" not in name
+            if name not in _FRONTEND_FIELDS and not _is_sglangs_logprobs(name)
         }
+
+
+def _is_sglangs_logprobs(name: str) -> bool:
+    """A model may add lists of its own about the prompt, under other names that start with "input_"."""
+    if name.startswith("input_"):
+        return name.startswith(("input_token_logprobs", "input_top_logprobs", "input_token_ids_logprobs"))
+    return "logprob" in name
 
 
 class _TextMeta(msgspec.Struct, gc=False):

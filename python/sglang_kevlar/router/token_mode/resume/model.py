@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sglang_kevlar.router.shared.text import REPLACEMENT_CHARACTER
+from sglang_kevlar.router.token_mode.resume.reasoning import Markers
 
 
 @dataclass(frozen=True)
@@ -16,6 +17,7 @@ class Model:
     ends: frozenset[int] = frozenset()
     #: The token sequence that ends reasoning; empty for a model without reasoning.
     think_end: tuple[int, ...] = ()
+    think_markers: Markers = field(default_factory=Markers)
     #: Cache of the tokens known to end with a complete character.
     whole: set[int] = field(default_factory=set, compare=False)
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
+from sglang.srt.sampling.sampling_params import SamplingParams
 
 from sglang_kevlar.core.request_fields import GRAMMARS
 from sglang_kevlar.router.shared import text
@@ -20,6 +21,8 @@ from sglang_kevlar.worker.messages import resume_of
 
 #: The logprob lists in ``meta_info``, without the prefixes "output_" and "input_".
 LOGPROBS = ("token_logprobs", "top_logprobs", "token_ids_logprobs")
+#: The release that has this parameter also trims the text that a finish reason names.
+_FRONTEND_TRIMS_MATCHES = "ignore_stop_in_reasoning" in SamplingParams.__struct_fields__
 
 
 class DivergedError(Exception):
@@ -65,6 +68,8 @@ class WorkerResponse:
         self._text = ""
         self._characters = 0
         self._local_decoder: text.ResumedDecoder | None = None
+        #: Whether the text of the last event came from that decoder.
+        self._has_decoded = False
         #: How many of this attempt's characters the worker will send again.
         self._repeated_characters = 0
         self._logprobs: dict[str, list[Any]] = {}
@@ -135,9 +140,13 @@ class WorkerResponse:
         if reason is not None and self._offset < len(self.tokens):
             raise DivergedError  # the replay ended before it reproduced all existing tokens
         new = len(ids) - len(known)
-        if self._segment.offset and new and (match := self._stop_regexes.match(self.tokens, new, self._segment.offset)):
+        segment = self._segment
+        if new and (match := self._stop_regexes.match(self.tokens, new, segment.offset, segment.stops_start)):
             return self._stopped(meta, *match)
         self._text += self._text_of(event, reason)
+        if reason is not None and not event.beams:
+            is_pattern = reason.get("matched") in (self.message.sampling_params.stop_regex_strs or ())
+            reason = self._end_at_match(reason) if is_pattern or self._has_decoded else reason
         if self._logprobs_wanted:
             self._add_logprobs(meta, new)
         fresh = self.tokens[self._delivered :]
@@ -166,6 +175,7 @@ class WorkerResponse:
                 decoder = self._local_decoder = text.ResumedDecoder(
                     tokens[: -len(ids)], len(tokens) - len(ids), self._decode
                 )
+        self._has_decoded = decoder is not None
         if decoder is None:
             return event.text
         new = decoder.add(ids, reason, self.message.sampling_params.no_stop_trim)
@@ -181,9 +191,28 @@ class WorkerResponse:
             self._add_logprobs(meta, end - self._delivered + excess)
             for entries in self._logprobs.values():
                 del entries[len(entries) - excess :]
-        existing = self._decode([*self._context, *self.tokens])[len(self._decode(self._context)) :]
-        self._text, self._repeated_characters = existing[self._characters :], 0
-        return self._row(meta, {"type": "stop", "matched": pattern})
+        self._text, self._repeated_characters = self._text_until(end)[self._characters :], 0
+        return self._row(meta, self._end_at_match({"type": "stop", "matched": pattern}))
+
+    def _text_until(self, end: int) -> str:
+        return self._decode([*self._context, *self.tokens[:end]])[len(self._decode(self._context)) :]
+
+    def _end_at_match(self, reason: dict[str, Any]) -> dict[str, Any]:
+        """End the text with the match that the last token completes. Returns a reason that has the frontend trim it.
+
+        The match of a pattern may begin in earlier text, which a worker's stream cannot take back.
+        """
+        matched = reason.get("matched")
+        if not (_FRONTEND_TRIMS_MATCHES and isinstance(matched, str)):
+            return reason
+        whole, before = self._text_until(len(self.tokens)), self._text_until(len(self.tokens) - 1)
+        is_pattern = matched not in (self.message.sampling_params.stop_strs or ())
+        span = text.stop_span(whole, len(before.rstrip(text.REPLACEMENT_CHARACTER)), matched, is_pattern)
+        if not span:  # the match has special tokens, which the text lacks
+            return reason
+        start, end = span
+        self._text, self._repeated_characters = whole[self._characters : end], 0
+        return {**reason, "_trim_str": whole[start:end], "_trim_suffix_len": 0}
 
     def _row(self, meta: Meta, reason: dict[str, Any] | None, beams: list[Beam] | None = None) -> Row:
         fresh = self.tokens[self._delivered :]
