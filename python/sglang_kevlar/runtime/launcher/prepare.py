@@ -391,6 +391,8 @@ def _with_process_environments(plan: LaunchPlan, kevlar: KevlarArgs, server_args
         plan = msgspec.structs.replace(plan, rank_environment=_memory_saver_environment())
     if plan.on_device and (model_config := _model_config(server_args)) is not None and model_config.is_multimodal:
         hides = media_device.hides_gpus(kevlar, model_config.hf_config.architectures or ())
+        if hides:
+            media_device.preprocess_on_cpu(server_args)
         plan = msgspec.structs.replace(plan, hides_gpus_from_frontends=hides)
     return plan
 
