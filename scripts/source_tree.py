@@ -11,6 +11,7 @@ from functools import cached_property
 from pathlib import Path
 
 from sglang_kevlar.upstream.contract import Shape
+from sglang_kevlar.upstream.state import REQ_CONSTRUCTORS
 
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
 #: How many imports to follow from module to module when looking for a name. This also ends the search in a cycle.
@@ -81,12 +82,12 @@ class SourceTree:
         """The names of each kind that `upstream.state` lists."""
         messages = "sglang.srt.managers.io_struct"
         of_request = self._fields(messages, "TokenizedGenerateReqInput")
-        constructor = self._member("sglang.srt.managers.schedule_batch", "Req", "__init__")
+        constructors = [self._member("sglang.srt.managers.schedule_batch", "Req", name) for name in REQ_CONSTRUCTORS]
         types = [cls for cls in self._classes(messages) if not any("Enum" in ast.unparse(base) for base in cls.bases)]
         return {
             "fields": of_request | self._fields("sglang.srt.sampling.sampling_params", "SamplingParams"),
             "chunks": of_request,
-            "attributes": set() if constructor is None else _assigned(constructor[1]),
+            "attributes": {name for _, method in filter(None, constructors) for name in _assigned(method)},
             "messages": {cls.name for cls in types if not cls.name.endswith("ReqOutput")},
             "routes": set(self._routes()),
         }

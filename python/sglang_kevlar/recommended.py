@@ -20,7 +20,7 @@ import msgspec
 from sglang_kevlar.config import group_count, support_matrix
 from sglang_kevlar.config.support_table import KINDS, SERVED
 from sglang_kevlar.kv.replication import support
-from sglang_kevlar.upstream.releases import SUPPORTED
+from sglang_kevlar.upstream.releases import DEFAULT
 
 #: Models whose architecture was tested through a kill with a tiny, randomly initialized model, and the draft algorithms
 #: that it had. The test runs on a CPU, with stand-ins for the CUDA kernels.
@@ -80,7 +80,7 @@ class Command(msgspec.Struct, frozen=True, omit_defaults=True):
     cache_features: tuple[Literal["sparse attention", "recurrent states", "sliding windows"], ...] = ()
     #: Whether a replica can restart in a smaller layout after the loss of a GPU, by the estimated size of its weights.
     shrinks: Literal["yes", "on larger GPUs", "no"] = "no"
-    #: The error with which the newest supported SGLang release refuses the command. Empty if none is known.
+    #: The error with which the default SGLang release refuses the command. Empty if none is known.
     sglang_refusal: str = ""
     #: The GPU for which SGLang recommends these flags.
     hardware: str = "H200"
@@ -129,9 +129,9 @@ def commands(model: str = "") -> list[Command]:
 def judge(command: Command) -> tuple[Outcome, str]:
     """The command's outcome, with the tests that cover it, the untested features, or the reasons for refusal."""
     if command.sglang_refusal:
-        return "refused", f"by SGLang {SUPPORTED[-1]} itself ({command.sglang_refusal})"
+        return "refused", f"by SGLang {DEFAULT} itself ({command.sglang_refusal})"
     given: Callable[[str], Any] = command.server_args.get
-    if refused := support_matrix.refusals(given, {}, support_matrix.fields_of(SUPPORTED[-1])):
+    if refused := support_matrix.refusals(given, {}, support_matrix.fields_of(DEFAULT)):
         return "refused", "; ".join(refused)
     rows = [row for row in SERVED if (row.applies or bool)(given(row.field))]
     if command.has_tested_architecture:  # that test covers the draft algorithm

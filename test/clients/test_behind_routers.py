@@ -15,6 +15,7 @@ from kevlar_testing.clients import openai_programs, server_flags
 from kevlar_testing.clients.kills import Watched, assert_same_output_after_kill
 from kevlar_testing.e2e.pods import ROUTER_MODULES, ROUTERS, healthy_workers, other_router
 from kevlar_testing.e2e.server import Server
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2
 
 SERVER_FLAGS = server_flags.SERVER_FLAGS
 PROGRAMS = ("chat", "chat_stream", "completions", "many_at_once")
@@ -41,9 +42,10 @@ def router(request: pytest.FixtureRequest, server: Server, tmp_path_factory: pyt
 def test_a_worker_serves_the_routes_that_routers_use(server: Server) -> None:
     answers = {path: server.get(path, timeout=30) for path in ("/health", "/health_generate")}
     assert {path: answer.status_code for path, answer in answers.items()} == dict.fromkeys(answers, 200)
-    info = server.get("/get_server_info").json()
+    prefix = "/get_" if IS_BEFORE_1_0_2 else "/"  # older routers call the names with "get_"
+    info = server.get(f"{prefix}server_info").json()
     assert info["served_model_name"] == "tiny" and info["tp_size"] == 1
-    model = server.get("/get_model_info").json()
+    model = server.get(f"{prefix}model_info").json()
     assert model["model_path"] == server.get("/model_info").json()["model_path"] == info["model_path"]
     assert [entry["id"] for entry in server.get("/v1/models").json()["data"]] == ["tiny"]
     loads = server.get("/v1/loads").json()["loads"]

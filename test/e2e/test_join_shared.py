@@ -74,7 +74,7 @@ def test_each_server_receives_only_its_own_responses(world, baseline) -> None:
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda server: run(server, baseline), world.servers))
     for server in world.servers:
-        assert httpx.get(f"{server.url}/get_server_info", timeout=30).json()["internal_states"]
+        assert httpx.get(f"{server.url}/server_info", timeout=30).json()["internal_states"]
         assert httpx.get(f"{server.url}/v1/loads", timeout=30).json()["loads"]
 
 

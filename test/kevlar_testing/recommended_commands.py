@@ -52,11 +52,15 @@ from sglang_kevlar.kv.replication import pool_parts, pools, support  # noqa: E40
 from sglang_kevlar.recommended import HOST_GPUS, Command  # noqa: E402
 from sglang_kevlar.runtime.launcher import upstream_check  # noqa: E402
 from sglang_kevlar.runtime.launcher.plugins import ResolvedLaunch  # noqa: E402
+from sglang_kevlar.upstream.releases import DEFAULT, release  # noqa: E402
+from sglang_kevlar.upstream.v1_0 import is_1_0_1  # noqa: E402
 
 #: compute capability and MiB of memory; the last is the largest
 GPUS = {"H200": ((9, 0), 143_771), "B200": ((10, 0), 183_359), "B300": ((10, 3), 275_040)}
 #: the fields of a command that are written by hand
 _GIVEN = ("model", "multimodal", "mode", "server_args", "gpus", "hardware", "recipe")
+#: SGLang's defaults that would be stored for every command
+_DEFAULTS = (("hybrid_cache_checkpoint_policy", "both"), ("hybrid_cache_checkpoints_level", 2))
 _DRAFT = "--speculative-draft-model-path"
 
 
@@ -92,7 +96,8 @@ def mocked_host(hardware: str) -> Iterator[None]:
 
 
 def _check_megakernel(server_args: Any) -> None:
-    if server_args.enable_nvidia_megakernel and (server_args.tp_size, server_args.pp_size) != (4, 1):
+    is_on = server_args.enable_nvidia_megakernel if is_1_0_1() else server_args.enable_megakernel
+    if is_on and (server_args.tp_size, server_args.pp_size) != (4, 1):
         raise ValueError("MiniMax's megakernel runs with TP4 only")
 
 
@@ -143,6 +148,7 @@ def _replication(launch: ResolvedLaunch) -> dict[str, Any]:
         assert pool_parts.classes_of(pool)[: len(setup.pools)] == setup.pools, (pool_parts.classes_of(pool), setup)
         assert pools.describe_pool(pool).ran_end_to_end == decision.ran_end_to_end, setup
     flags = {name: value for name, value in setup.flags.items() if value is True or value not in (None, 0, 1, "auto")}
+    flags = {name: value for name, value in flags.items() if (name, value) not in _DEFAULTS}
     short = replace(setup, flags=flags, environment={})
     assert support.decide(short) == decision, setup
     features = {
@@ -185,10 +191,12 @@ def main() -> None:
     parser.add_argument("models", nargs="*", metavar="MODEL", help="only the commands of these models")
     parser.add_argument("--write", action="store_true")
     args, lines = parser.parse_args(), []
+    if args.write and release() != DEFAULT:
+        parser.error(f"--write needs SGLang {DEFAULT}, whose commands recommended.json holds")
     upstream_check.load()
     gc.freeze()
     with tempfile.TemporaryDirectory() as folder:
-        for command in recommended.commands():
+        for command in recommended_models.commands():
             is_wanted = not args.models or command.model in args.models
             lines.append(_line(judged(command, Path(folder)) if is_wanted else command))
             if is_wanted:

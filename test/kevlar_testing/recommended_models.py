@@ -12,6 +12,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
+
+from sglang_kevlar import recommended
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
+
 _FP8 = {"quantization_config": {"quant_method": "fp8", "activation_scheme": "dynamic", "weight_block_size": [128, 128]}}
 _MLA = {"kv_lora_rank": 512, "q_lora_rank": 1536, "qk_nope_head_dim": 128, "qk_rope_head_dim": 64, "v_head_dim": 128}
 _INDEXER = {"index_topk": 2048, "index_head_dim": 128, "index_n_heads": 64}
@@ -179,3 +184,22 @@ def draft_config(model: str) -> dict[str, Any]:
         config |= {"layer_types": ["sliding_attention"] * 5, "use_sliding_window": True, "sliding_window": 4096}
         config |= {"architectures": ["DFlashDraftModel"], "dflash_config": {"attention_mode": "mla"}, **_MLA}
     return config
+
+
+#: What SGLang 1.0.2 changes in the stored commands, which are those of the default release. By model and mode.
+_CHANGED_IN_1_0_2: dict[tuple[str, str], dict[str, Any]] = {
+    ("MiniMax-M3.1-Flash", "low-latency"): {
+        "hardware": "B300",
+        "server_args": {"speculative_algorithm": "DSPARK", "enable_megakernel": True},
+        "why_no_kv_reuse": "KV is not reused with --enable-megakernel",
+    },
+    # Only the stand-in lacks those layers, so SGLang may accept the real model.
+    ("Step-5-Preview", "tp4"): {"sglang_refusal": "Step5 MTP requires checkpoint MTP layers"},
+    ("Step-5-Preview", "dp2"): {"sglang_refusal": "Step5 does not support attention data parallelism yet"},
+}
+
+
+def commands() -> list[recommended.Command]:
+    """The stored commands, as the installed release of SGLang 1.0 has them."""
+    changes = {} if is_1_0_1() else _CHANGED_IN_1_0_2
+    return [msgspec.structs.replace(one, **changes.get((one.model, one.mode), {})) for one in recommended.commands()]

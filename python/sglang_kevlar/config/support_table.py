@@ -76,6 +76,10 @@ def _refused(field: str, reason: str) -> RefusedFlag:
     return RefusedFlag(field, "set", bool, reason)
 
 
+def _refused_port(field: str, reason: str) -> RefusedFlag:
+    return RefusedFlag(field, "set", lambda value: value is not None, reason)
+
+
 def _refused_values(field: str, values: tuple[str, ...], reason: str) -> RefusedFlag:
     return RefusedFlag(field, _in_words(values), lambda value: value in values, reason)
 
@@ -102,6 +106,14 @@ def _above_one(value: int | None) -> bool:
     return value is not None and value > 1
 
 
+def _checks_cached_prefixes(kv_canary: str | None) -> bool:
+    if kv_canary in (None, "none"):
+        return False
+    from sglang_kevlar.upstream.adapter import flags_api
+
+    return flags_api.canary_checks_prefixes()
+
+
 def _is_mamba(model_config: Any) -> bool:
     from sglang.srt.configs.hybrid_arch import mambaish_config
 
@@ -112,11 +124,28 @@ def _is_mamba(model_config: Any) -> bool:
 _NODES = "multi-node flags must be given on the command line, not in a config file or through the Python API"
 _GRPC = "the frontend does not record requests that bypass the HTTP server, so they could not be resumed"
 _PD = "SGLang's PD requests could not be resumed; for PD disaggregation use --worker-groups M+N --prefill-groups M"
+_DECODE_WORKER = "it needs --disaggregation-mode decode, which is not supported; --max-running-requests limits a batch"
 _ENCODER = "an encoder server sends its output once, to one group, so a migrated request would wait for it forever"
 _HELPER = "the ranks would need a helper process that only SGLang's own launcher starts"
 _STOCK = "--stock (SGLang's own server, without failover)"
 _OCR = f"the scheduler keeps state for each page of a document, which no other replica could restore; use {_STOCK}"
 _ONCE = f"all replicas would write the same files; write them once with {_STOCK}"
+_CLOVER = (
+    "its output depends on where each block of draft tokens begins, which a failover would change, and its sampler "
+    f"bypasses the check for invalid logits; use {_STOCK}"
+)
+_NO_JOINING = "ranks that join a running group could not be monitored; start another group instead"
+_TLS_PORT = "only SGLang's Rust server has a second listener for TLS; --ssl-certfile serves TLS on --port"
+_CLIENT_CERTIFICATES = (
+    "only SGLang's Rust server checks client certificates; use --api-key, or a proxy that checks them"
+)
+_METRICS_PORT = (
+    "the frontend opens its own ports; --prometheus-port serves /metrics on a dedicated port, and --admin-port also "
+    "removes it from --port"
+)
+_PUBLISHED_PROBES = (
+    f"the receiver would see internal request IDs, and a resumed request as a new one without its history; use {_STOCK}"
+)
 
 # Remarks that several supported flags share.
 _PER_GROUP = "The value applies to each replica separately."
@@ -141,6 +170,11 @@ _OTHER_DRAFTS = (
     "migrated request is recomputed from its first token."
 )
 _EXPERIMENTAL = "Experimental in SGLang."
+_PER_FRONTEND = "The value applies to each frontend separately."
+_SAME_KV_FORMAT = "Changes the format of the KV cache, so all replicas need the same value."
+_QUEUE_AGE = "A request's age counts from its arrival in a replica, so it restarts at a failover."
+_OF_CLOVER = "No effect, because `--speculative-algorithm CLOVER` is refused."
+_TOKEN_MAP = "No effect, because `--speculative-token-map-record` is refused."
 _WATERMARK = "After a failover, the watermark continues from the tokens that the client has received."
 _SESSION = "A session (`/open_session`) lives in one replica. If that replica fails, all requests of the session fail."
 _MEMORY_SAVER = (
@@ -165,19 +199,28 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _refused("grpc_mode", _GRPC),
     _refused("grpc_port", _GRPC),
     _refused("sidecar", "the sidecar is a client of the gRPC server, which is not supported"),
+    _refused_port("ssl_port", _TLS_PORT),
+    _refused_values("plaintext_listener_routes", ("probe",), _TLS_PORT),
+    _refused_values("ssl_client_auth", ("required",), _CLIENT_CERTIFICATES),
+    _refused("ssl_allowed_client_identities", _CLIENT_CERTIFICATES),
+    _refused_port("metrics_server_port", _METRICS_PORT),
     _refused_values("disaggregation_mode", ("prefill", "decode"), _PD),
     _refused("enable_pd_role_switch", _PD),
+    _refused("disaggregation_decode_admission_cap", _DECODE_WORKER),
+    _refused("disaggregation_decode_admission_max_wait_ms", _DECODE_WORKER),
     _refused("encoder_only", f"an encoder-only server generates nothing to resume; use {_STOCK}"),
     _refused("language_only", _ENCODER),
     _refused("encoder_urls", _ENCODER),
     _refused("enable_adaptive_dispatch_to_encoder", _ENCODER),
     _refused("enable_elastic_expert_backup", _HELPER),
-    _refused("ep_join_mode", "ranks that join a running group could not be monitored; start another group instead"),
+    _refused("ep_join_mode", _NO_JOINING),
+    _refused("elastic_ep_live_scale", _NO_JOINING),
     _refused_values(
         "decoupled_spec_role",
         ("verifier", "drafter"),
         "worker groups lack the sockets that connect verifier and drafter",
     ),
+    RefusedFlag("speculative_algorithm", "`CLOVER`", lambda value: str(value).upper() == "CLOVER", _CLOVER),
     _refused("delete_ckpt_after_loading", "a restarted group has to load the checkpoint again"),
     _refused("remote_instance_weight_loader_start_seed_via_transfer_engine", _HELPER),
     _refused_values(
@@ -191,6 +234,13 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _refused("uocr_max_page_tokens", _OCR),
     _refused("modelopt_checkpoint_save_path", _ONCE),
     _refused("modelopt_export_path", _ONCE),
+    _refused(
+        "speculative_token_map_record",
+        f"each frontend would count only the requests since its own start, and write the same file; use {_STOCK}",
+    ),
+    _refused("activation_monitor_publish_endpoint", _PUBLISHED_PROBES),
+    _refused("activation_monitor_publish_probes", _PUBLISHED_PROBES),
+    _refused("activation_monitor_publish_input_scores", _PUBLISHED_PROBES),
     _refused("debug_tensor_dump_input_file", f"SGLang shuts the server down after one request; use {_STOCK}"),
     # ---- Flags that SGLang removed
     Dropped(
@@ -212,8 +262,13 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "speculative_algorithm",
         _OTHER_DRAFTS,
         when="any other",
-        applies=lambda value: value is not None and str(value).upper() not in TESTED_SPECULATION,
+        applies=lambda value: value is not None and str(value).upper() not in (*TESTED_SPECULATION, "CLOVER"),
     ),
+    Served("speculative_clover_accept_rule", _OF_CLOVER),
+    Served("speculative_clover_accept_ratio", _OF_CLOVER),
+    Served("speculative_clover_accept_delta", _OF_CLOVER),
+    Served("speculative_token_map_record_path", _TOKEN_MAP),
+    Served("speculative_token_map_size", _TOKEN_MAP),
     # ---- Parallelism
     Served(
         "dp_size",
@@ -238,6 +293,9 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     _other_than("moe_a2a_backend", ("none",), _GROUP_RESTARTS),
     Served("enable_megamoe_for_layernorm_sp"),
+    Served("mscclpp_mode"),
+    Served("mscclpp_ep_layout"),
+    Served("pp_transport_backend"),
     Served("moe_dp_size"),
     Served("dwdp_size"),
     Served("dense_dwdp_size"),
@@ -247,6 +305,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("dcp_size", _SHARDED, RECOMPUTED, when="above 1", applies=_above_one),
     _recomputed("cp_kv_layout", _SHARDED),
     _recomputed("enable_prefill_cp", _SHARDED),
+    _recomputed("cp_decode_attn_mode", _SHARDED),
     _recomputed("enable_cp_tp_group_sharing", _SHARDED),
     _recomputed("enable_kv_cache_sharding", _SHARDED),
     _other_than("elastic_ep_backend", ("none",), _ELASTIC_EP + " Refused with DP attention.", warns=True),
@@ -281,6 +340,8 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "Replicas do not copy KV from each other, because the weight version is recorded only in a forward pass.",
     ),
     _recomputed("enable_return_indexer_topk", _CAPTURED),
+    Served("activation_monitors", "After a failover, the next replica scores only the tokens that it generates."),
+    Served("activation_monitor_publish_queue_bytes", "No effect, because publishing is refused."),
     # ---- KV cache
     Served(
         "disable_radix_cache",
@@ -294,7 +355,15 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         "migrated requests are recomputed.",
     ),
     Served("hicache_size", _PER_GROUP, ran="test/e2e/test_single_group_recovery.py"),
+    Served("kv_cache_dtype_skip_layers", _SAME_KV_FORMAT),
+    Served("enable_bf16_indexer", _SAME_KV_FORMAT),
     Served("hicache_ratio", _PER_GROUP),
+    Served("hicache_mamba_size", _PER_GROUP),
+    Served(
+        "hicache_mamba_dtype",
+        "All replicas need the same value. `int8` rounds the recurrent states in the host tier, so a request that "
+        "resumes from there can differ from a failure-free run, as after any other hit in that tier.",
+    ),
     Served(
         "hicache_host_memory_fraction",
         "Each replica takes this fraction of the memory free at its start, so divide the value by the replica count.",
@@ -312,6 +381,10 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served("hicache_storage_key_scheme", "In every scheme, the keys identify the weights that computed the stored KV."),
     Served("hybrid_cache_checkpoints_level", "A failover recomputes the tokens since the last saved recurrent state."),
+    Served(
+        "hybrid_cache_checkpoint_policy",
+        "With `prefill` at checkpoint level 2, KV cache replication is off for models with recurrent states.",
+    ),
     Served("enable_hi_engram", _PER_GROUP),
     Served("engram_config", "Each replica has its own Engram tables in host memory."),
     _recomputed("enable_unified_cache_external_linker", _EXTERNAL_CACHE),
@@ -319,6 +392,13 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _recomputed("enable_flexkv", _EXTERNAL_CACHE),
     _recomputed("enable_hisparse", "After a failover, the KV that HiSparse kept in host memory is recomputed too."),
     _recomputed("enable_pdmux"),
+    Served(
+        "kv_canary",
+        "Reused KV has no canary labels, so SGLang would report it as corrupt.",
+        RECOMPUTED,
+        when="other than `none`, since SGLang 1.0.2",
+        applies=_checks_cached_prefixes,
+    ),
     # ---- Model execution
     Served(
         "enable_decoder_swa_bounded_replay",
@@ -358,7 +438,12 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         ran="test/e2e/test_sample_seeds.py",
     ),
     _recomputed("enable_nvidia_megakernel", _EXPERIMENTAL),
+    _recomputed("enable_megakernel", _EXPERIMENTAL),
     _recomputed("enable_amd_monokernel", _EXPERIMENTAL),
+    _recomputed("enable_xpu_monokernel", _EXPERIMENTAL),
+    _recomputed("enable_npu_megakernel"),
+    _recomputed("model_forward_backend", _EXPERIMENTAL),
+    Served("disable_flash_rebalance"),
     Served("enable_eplb", "Expert placement may differ between groups."),
     # A diffusion model writes a token's KV more than once, so another group could copy an outdated state.
     Served(
@@ -398,6 +483,24 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served("enable_mis", "A failed replica's multi-item scoring requests are retried on another replica."),
     Served("max_running_requests", _PER_GROUP, ran="test/e2e/test_failover.py"),
     Served("max_running_requests_cap", _PER_GROUP),
+    Served("prefill_chunk_share_min_tokens"),
+    Served("shortest_prefill_small_bypass_tokens"),
+    Served("shortest_prefill_age_cap_s", _QUEUE_AGE),
+    Served("shortest_prefill_hard_age_cap_s", _QUEUE_AGE),
+    Served("max_mm_patch_tokens_per_request"),
+    Served("max_prefill_mm_patch_tokens", _PER_GROUP),
+    Served("mm_decode_slots", _PER_FRONTEND),
+    Served("mm_preprocess_cache_admission", "Each frontend has its own cache."),
+    Served(
+        "mm_preprocessing_device",
+        "`cuda` applies only where `--media-device` lets the frontend use a GPU. Elsewhere it becomes `cpu`, with a "
+        "warning.",
+    ),
+    Served(
+        "mm_feature_shm_budget_mb",
+        "Ignored: the frontend does not keep media in /dev/shm. `--media-memory` limits their memory instead.",
+        warns=True,
+    ),
     Served(
         "max_queued_requests",
         "The limit is per serving worker group, and also counts the requests that wait in the frontend. While no group "
@@ -458,6 +561,8 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         ran="test/e2e/test_flags.py",
     ),
     Served("soft_watchdog_timeout", _PER_GROUP, ran="test/e2e/test_flags.py"),
+    Served("gc_freeze_after_batches"),
+    Served("gc_freeze_every_batches"),
     Served("enable_metrics", "SGLang's metrics are labeled with the group number.", ran="test/e2e/test_operation.py"),
     Served("extra_metric_labels", "Applies to all groups.", ran="test/e2e/test_flags.py"),
     Served(

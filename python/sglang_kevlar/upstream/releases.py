@@ -9,13 +9,16 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 #: The tested releases, oldest first. The tables of each are diffs against those of the next newer release.
-SUPPORTED = ("0.5.21", "0.5.23", "1.0.1")
+SUPPORTED = ("0.5.21", "0.5.23", "1.0.1", "1.0.2")
+#: The release that ``install-engine`` installs unless it is told another. It need not be the newest.
+DEFAULT = "1.0.1"
 
 #: the files in ``patches`` that each release needs; an installation that lacks one is broken
 PATCHES = {
     "0.5.21": ("0001-ollama-last-text.patch", "0002-tool-call-in-one-step.patch"),
     "0.5.23": ("0001-ollama-last-text.patch", "0002-tool-call-in-one-step.patch"),
     "1.0.1": ("0001-ollama-last-text.patch", "0002-dfly-start.patch"),
+    "1.0.2": ("0001-ollama-last-text.patch",),
 }
 
 
@@ -35,17 +38,19 @@ def release() -> str:
 def tested_version() -> str:
     """The one of `SUPPORTED` whose adapter and tables apply to the installed release.
 
-    An untested release gets the newest supported one of its major version, or the newest of all. `contract.check` says
-    whether those tables still hold. Raises `UpstreamMismatchError` if SGLang is not installed, or is too old.
+    An untested release gets the nearest supported one of its major version, an older one if there is any.
+    `contract.check` says whether those tables still hold. Raises `UpstreamMismatchError` if SGLang is not installed, or
+    is too old.
     """
     found = release()
     if found in SUPPORTED:
         return found
-    major = _numbers(found)[0]
-    nearest = [each for each in SUPPORTED if _numbers(each)[0] <= major][-1]
-    if major == 0 and _numbers(found) < _numbers(nearest):
+    numbers = _numbers(found)
+    major = min(numbers[0], _numbers(SUPPORTED[-1])[0])
+    candidates = [each for each in SUPPORTED if _numbers(each)[0] == major]
+    if major == 0 and numbers < _numbers(candidates[-1]):
         raise UpstreamMismatchError(f"SGLang {found} is installed, which is not supported.\n{how_to_install()}")
-    return nearest
+    return next((each for each in reversed(candidates) if _numbers(each) <= numbers), candidates[0])
 
 
 def is_untested() -> bool:
@@ -55,7 +60,7 @@ def is_untested() -> bool:
 
 def how_to_install() -> str:
     """The last line of every message about an unusable SGLang."""
-    command = f"{sys.executable} -m sglang_kevlar install-engine --sglang {SUPPORTED[-1]}"
+    command = f"{sys.executable} -m sglang_kevlar install-engine --sglang {DEFAULT}"
     return f"Supported SGLang releases are {', '.join(SUPPORTED)}. To install one: {command}"
 
 

@@ -1,6 +1,6 @@
 """Lists how each piece of SGLang's per-request state, each message type and each route is handled at a failover.
 
-``v1_0/state_1_0_1.txt`` lists them, and the tables of older releases add what only those have. They also say whether a
+``v1_0/state_1_0_2.txt`` lists them, and the tables of older releases add what only those have. They also say whether a
 batch limit may split a prompt that uses a field, and what a restart does to the state that a route leaves in a rank.
 Whatever is not listed fails closed: ``scripts/check_upstream.py`` names it, and a server never treats it as safe.
 """
@@ -22,6 +22,8 @@ HANDLINGS = {
     "messages": ("request", "output", "control", "internal", "refused"),
     "routes": ("served", "replayed", "copied", "lost", "refused"),
 }
+#: the methods that give a new ``Req`` its attributes; releases before 1.0.2 have only the first
+REQ_CONSTRUCTORS = ("__init__", "_init_generation")
 _UNLISTED = "it is new in this SGLang release, and has not been checked to keep all worker groups consistent"
 _SECTION = re.compile(
     r"^\[(?P<kind>\w+): (?P<handling>[\w ]+?)(?:: (?P<reason>[^]]*))?\]$(?P<names>[^[]*)", re.MULTILINE
@@ -105,4 +107,5 @@ def unlisted_attributes() -> list[str]:
 
     from sglang_kevlar.upstream.contract import assigned_attributes
 
-    return unlisted("attributes", assigned_attributes(Req.__init__.__code__))
+    methods = [getattr(Req, name) for name in REQ_CONSTRUCTORS if hasattr(Req, name)]
+    return unlisted("attributes", {name for method in methods for name in assigned_attributes(method.__code__)})

@@ -98,5 +98,10 @@ def test_summary_mentions_the_warm_standby_of_a_single_group() -> None:
 
 
 def test_elastic_ep_gets_a_warning_that_points_to_the_router() -> None:
-    (warning,) = flag_warnings(SERVED)
+    warning, _ = flag_warnings(SERVED)
     assert warning.startswith("--elastic-ep-backend: ") and "whole group restarts" in warning and "router" in warning
+
+
+def test_the_ignored_shm_budget_gets_a_warning_that_names_our_limit() -> None:
+    _, warning = flag_warnings(SERVED)
+    assert warning.startswith("--mm-feature-shm-budget-mb: Ignored") and "--media-memory" in warning

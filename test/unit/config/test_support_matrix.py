@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kevlar_testing.release_lines import only_on
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2, needs_1_0_2, only_on
 from sglang_cpu import torchvision_shim
 from sglang_kevlar import recommended
 from sglang_kevlar.config import support_matrix
@@ -23,6 +23,7 @@ from sglang_kevlar.config.support_table import (
     SERVED,
 )
 from sglang_kevlar.runtime.launcher import prepare
+from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 ROOT = Path(__file__).parents[3]
@@ -133,6 +134,43 @@ def test_supported_values_are_not_refused(defaults, field, value):
     assert refusals(defaults, **{field: value}) == []
 
 
+@needs_1_0_2("these flags are new")
+@pytest.mark.parametrize(
+    ("flags", "remedy"),
+    [
+        ("--ssl-port 8443", "--ssl-certfile"),
+        ("--ssl-port 0", "--ssl-certfile"),
+        ("--plaintext-listener-routes probe", "--ssl-certfile"),
+        ("--ssl-client-auth required", "--api-key"),
+        ("--ssl-allowed-client-identities spiffe://a", "--api-key"),
+        ("--metrics-server-port 9000", "--prometheus-port"),
+        ("--speculative-token-map-record", "--stock"),
+        ("--speculative-algorithm clover", "--stock"),
+        ("--activation-monitor-publish-endpoint ipc://probes", "--stock"),
+    ],
+)
+def test_a_listener_or_output_that_we_would_ignore_is_refused_with_a_remedy(server_args_class, flags, remedy):
+    server_args = prepare._parse(["--model-path", "none", *flags.split()])
+    with pytest.raises(LaunchRefusedError, match=f"  {flags.split()[0]}.*: .*{remedy}"):
+        prepare._check_supported(server_args, None)
+
+
+@needs_1_0_2("these flags are new")
+@pytest.mark.parametrize("field", ["enable_megakernel", "enable_npu_megakernel", "enable_xpu_monokernel"])
+def test_a_megakernel_turns_kv_reuse_off(defaults, field):
+    assert used(defaults, **{field: True}) == {field: RECOMPUTED}
+
+
+@needs_1_0_2("earlier releases size the pool after capture only on request")
+@pytest.mark.parametrize("active", [True, False])
+def test_sglangs_own_decision_to_size_the_pool_after_capture_is_seen(server_args_class, active):
+    from sglang.srt.arg_groups.auto_kv_sizing import AutoKVSizingDecision, record_auto_kv_sizing
+
+    server_args = server_args_class(model_path="m")
+    record_auto_kv_sizing(server_args, AutoKVSizingDecision(active, "a reason"))
+    assert flags_api.sizes_pool_after_capture(prepare._decided(server_args)) is active
+
+
 def test_all_findings_are_reported_at_once(defaults):
     assert len(refusals(defaults, encoder_only=True, nnodes=2, grpc_port=1)) == 3
 
@@ -146,8 +184,8 @@ def test_unsupported_environment_variables_are_refused(defaults, name):
 
 def test_only_partly_supported_flags_are_listed_as_both_refused_and_served():
     both = {row.field for row in REFUSED} & {row.field for row in SERVED}
-    # Only one value of `load_format` is refused, and `nnodes` is supported on the command line.
-    assert both == {"load_format", "nnodes"}
+    # `nnodes` is supported on the command line. Of the others, only one value is refused.
+    assert both == {"load_format", "nnodes", "speculative_algorithm"}
 
 
 def used(defaults, **values):
@@ -169,6 +207,10 @@ def test_each_flag_in_use_has_its_recovery_mode(defaults):
     assert used(defaults, **flags) == {
         "dcp_size": RECOMPUTED, "enable_return_hidden_states": ERROR, "tp_size": EXACT, "speculative_algorithm": EXACT
     }  # fmt: skip
+
+
+def test_the_kv_canary_turns_kv_reuse_off_where_it_checks_prefixes(defaults):
+    assert used(defaults, kv_canary="log") == ({} if IS_BEFORE_1_0_2 else {"kv_canary": RECOMPUTED})
 
 
 def test_one_row_applies_to_each_speculative_algorithm():

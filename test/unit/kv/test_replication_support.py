@@ -63,6 +63,8 @@ def test_what_is_not_listed_is_refused_with_its_name(setup: Setup, reason: str) 
         ({"enable_unified_memory": True}, "--enable-unified-memory"),
         ({"enable_int8_mamba_checkpoint": True}, "--enable-int8-mamba-checkpoint"),
         ({"mamba_radix_cache_strategy": "no_buffer"}, "--mamba-radix-cache-strategy extra_buffer"),
+        ({"hybrid_cache_checkpoint_policy": "prefill"}, "--hybrid-cache-checkpoint-policy prefill"),
+        ({"attention_backend": "sparse_mqa"}, "--attention-backend sparse_mqa"),
         ({"kv_cache_dtype": "nvfp4"}, "--kv-cache-dtype nvfp4"),
         ({"decode_attention_backend": "minicpm_flashattn"}, "--decode-attention-backend minicpm_flashattn"),
         ({"speculative_algorithm": "FROZEN_KV_MTP"}, "FROZEN_KV_MTP"),
@@ -76,5 +78,5 @@ def test_a_flag_that_rules_out_replication_is_named(flags: dict[str, object], re
 
 def test_sglang_has_each_flag_that_the_decision_reads() -> None:
     """A flag that was renamed would count as off."""
-    table = resources.files("sglang_kevlar.upstream.v1_0").joinpath("flags_1_0_1.txt").read_text()
+    table = resources.files("sglang_kevlar.upstream.v1_0").joinpath("flags_1_0_2.txt").read_text()
     assert set(FLAGS) <= set(re.findall(r"\w+", table))

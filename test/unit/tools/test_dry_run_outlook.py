@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import kevlar_testing
-from kevlar_testing import warm
+from kevlar_testing import recommended_models, warm
 from kevlar_testing.paths import UNIT_PROGRAMS
 from kevlar_testing.release_lines import only_on
 from sglang_kevlar import recommended
@@ -32,7 +32,7 @@ def test_stored_commands_are_what_a_launch_prepares_on_mocked_gpus(models):
     done = warm.python(Path(kevlar_testing.__file__).with_name("recommended_commands.py"), *models)
     assert done.returncode == 0, done.stderr[-3000:]
     found = [msgspec.json.decode(line, type=recommended.Command) for line in done.stdout.splitlines()]
-    assert found == [command for command in recommended.commands() if command.model in models]
+    assert found == [command for command in recommended_models.commands() if command.model in models]
 
 
 def test_a_dry_run_says_whether_kv_is_replicated_and_why_not(models):

@@ -16,7 +16,7 @@ from sglang_kevlar.install_engine import host, pins, torchvision_hook
 from sglang_kevlar.install_engine.pip_install import PipError, activity, pip_install
 from sglang_kevlar.install_engine.pip_install import cause as cause_of
 from sglang_kevlar.runtime import engine_required
-from sglang_kevlar.upstream.releases import SUPPORTED
+from sglang_kevlar.upstream.releases import DEFAULT, SUPPORTED
 
 pytestmark = pytest.mark.gate
 
@@ -29,6 +29,7 @@ DIFFERENT |= {"torchaudio"}
 
 def test_pins_exist_for_exactly_the_supported_versions() -> None:
     assert sorted(pins.versions()) == sorted(SUPPORTED)
+    assert pins.default_version() == DEFAULT
 
 
 def test_the_cuda_extra_allows_supported_and_newer_sglang_releases() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from sglang_kevlar import recommended
 from sglang_kevlar.kv.replication import support
-from sglang_kevlar.upstream.releases import SUPPORTED
+from sglang_kevlar.upstream.releases import DEFAULT
 
 ROOT = Path(__file__).parents[3]
 
@@ -70,7 +70,7 @@ def test_the_table_of_the_limits_page_has_every_count():
     after_a_lost_gpu = [len(accepted) - found.one_replica, lone["yes"], lone["on larger GPUs"], found.outage]
     counts = re.findall(r"\| (\d+) \|$", limits_section(), flags=re.MULTILINE)
     assert [int(count) for count in counts] == [*supported, *replicated, *after_a_lost_gpu]
-    assert SUPPORTED[-1] in limits_section()
+    assert DEFAULT in limits_section()
 
 
 def test_every_accepted_command_has_a_tested_architecture():

@@ -32,6 +32,8 @@ torchvision_shim.install()
 
 SOURCES = Path(__file__).parents[3] / "python"
 SEAMS = contract.declarations(releases.tested_version())
+#: One adapter has the code for all releases of its line.
+SEAMS_OF_LINE = [seam for each in SUPPORTED if releases.line_of(each) == LINE for seam in contract.declarations(each)]
 ADAPTERS = {releases.line_of(version) for version in SUPPORTED}
 #: our source files that run with the installed SGLang
 FILES = [file for file in sorted(SOURCES.rglob("*.py")) if file.parent.name not in ADAPTERS - {LINE}]
@@ -178,8 +180,10 @@ def install_release(monkeypatch):
         ("0.5.23.post1", "0.5.23"),
         ("0.10.0rc1", "0.5.23"),
         ("1.0.0.dev2+g1234", "1.0.1"),
-        ("1.0.2", "1.0.1"),
-        ("2.0.0", "1.0.1"),
+        ("1.0.1.post1", "1.0.1"),
+        ("1.0.2+cu130", "1.0.2"),
+        ("1.0.3", "1.0.2"),
+        ("2.0.0", "1.0.2"),
     ],
 )
 def test_an_untested_release_is_checked_against_the_nearest_supported_one(monkeypatch, install_release, found, tested):
@@ -191,7 +195,7 @@ def test_an_untested_release_is_checked_against_the_nearest_supported_one(monkey
         UpstreamMismatchError, match=re.escape(f"SGLang {found} has changed") + "(?s:.)*Gone: does not"
     ) as e:
         contract.check("rank")
-    assert ", ".join(SUPPORTED) in str(e.value) and f"install-engine --sglang {SUPPORTED[-1]}" in str(e.value)
+    assert ", ".join(SUPPORTED) in str(e.value) and f"install-engine --sglang {releases.DEFAULT}" in str(e.value)
 
 
 @pytest.mark.parametrize("found", ["0.5.20", "0.5.22", "0.5.21.post1", "0.0.0"])
@@ -302,8 +306,8 @@ def imports_of_sglang():
 
 
 def test_every_import_of_sglang_is_declared():
-    modules = {seam.module for seam in SEAMS}
-    targets = {seam.target for seam in SEAMS} | {seam.target.rpartition(".")[0] for seam in SEAMS}
+    modules = {seam.module for seam in SEAMS_OF_LINE}
+    targets = {seam.target for seam in SEAMS_OF_LINE} | {seam.target.rpartition(".")[0] for seam in SEAMS_OF_LINE}
     undeclared = [
         f"{file}: from {module} import {name}"
         for file, module, name in imports_of_sglang()
@@ -437,7 +441,7 @@ def test_every_attribute_of_sglang_that_the_kv_code_reads_is_declared():
     srt = Path(importlib.import_module("sglang").__file__).with_name("srt")
     theirs = defined_names(file for part in ("managers", "mem_cache") for file in srt.glob(f"{part}/**/*.py"))
     theirs |= defined_names([srt / "model_executor/forward_mode.py", srt / "speculative/base_spec_worker.py"])
-    common = {name for kind in (str, list, dict, set, deque, Path, torch.Tensor, np.ndarray) for name in dir(kind)}
+    common = {name for kind in (int, str, list, dict, set, deque, Path, torch.Tensor, np.ndarray) for name in dir(kind)}
     only_theirs = theirs - common - NOT_DECLARABLE - defined_names(SOURCES.glob("sglang_kevlar/**/*.py"))
     declared = {name for seam in SEAMS for name in (*seam.name.split("."), *seam.fields)}
     declared |= {"__dict__"} | set(re.findall(r"\w+", releases.table_text("flags", SUPPORTED[-1])))
