@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
 import sglang_cpu
-from sglang_kevlar.upstream import contract, patches
+from sglang_kevlar.upstream import contract, patches, remote_code
 from sglang_kevlar.upstream.releases import UpstreamMismatchError, how_to_install
 
 if TYPE_CHECKING:
@@ -59,6 +59,7 @@ def register() -> None:
     if enabled():
         for hook in hooks():
             HookRegistry.register(hook.target, hook.function, hook.kind)
+        remote_code.guard()
         # This is for processes that SGLang itself starts. Ours have called it before they imported SGLang.
         patches.install()
         if "PROMETHEUS_MULTIPROC_DIR" in os.environ:  # which prometheus_client reads when it is imported
