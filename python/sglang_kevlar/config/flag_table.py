@@ -835,7 +835,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     cors_allowed_origins: Annotated[
         tuple[str, ...],
         Flag(
-            "Origins allowed by CORS, such as https://example.com.",
+            "Origins allowed by CORS, such as https://example.com. Only listed origins may send cookies.",
             metavar="ORIGIN",
             default_text="all",
             relay_mode=True,

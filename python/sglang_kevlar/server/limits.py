@@ -208,6 +208,11 @@ class _TimedResponse(StartedResponse):
             await super().send(message)
 
 
+def cors_options(args: KevlarArgs) -> dict[str, Any]:
+    """Only listed origins may send cookies, or any page could use a browser's login at a proxy in front of us."""
+    return {"allow_origins": args.cors_allowed_origins or ["*"], "allow_credentials": bool(args.cors_allowed_origins)}
+
+
 def install(app: Any, args: KevlarArgs, metrics: NoMetrics, slots: RequestSlots) -> None:
     """Add the middleware to SGLang's application. Call once that has all its routes and other middleware."""
     from sglang.srt.utils.auth import AuthLevel
@@ -219,8 +224,8 @@ def install(app: Any, args: KevlarArgs, metrics: NoMetrics, slots: RequestSlots)
     for middleware in app.user_middleware:
         if middleware.cls is BodyLimit:
             middleware.kwargs["most"] = args.max_payload_size
-        if middleware.cls is CORSMiddleware and args.cors_allowed_origins:
-            middleware.kwargs["allow_origins"] = args.cors_allowed_origins
+        if middleware.cls is CORSMiddleware:
+            middleware.kwargs.update(cors_options(args))
     if args.max_concurrent_requests > 0 or args.request_timeout_secs:
         app.user_middleware.insert(0, Middleware(Limits, args=args, operators=operators, metrics=metrics, slots=slots))
     # CORS goes outermost, so that rejections and responses of external workers get its headers too.

@@ -207,6 +207,15 @@ async def test_a_rejection_has_cors_headers() -> None:
     assert (refused.status, refused.headers["access-control-allow-origin"]) == (504, "*")
 
 
+@pytest.mark.parametrize(("origins", "allowed"), [((), None), (("http://page",), "true")])
+async def test_only_a_listed_origin_may_send_cookies(origins: tuple[str, ...], allowed: str | None) -> None:
+    as_in_sglang = Middleware(CORSMiddleware, allow_origins=["*"], allow_credentials=True)
+    app = Starlette(routes=[Route("/generate", Response(), methods=["POST"])], middleware=[as_in_sglang])
+    install(app, args := KevlarArgs(cors_allowed_origins=origins), NoMetrics(), slots_for(args, NoMetrics()))
+    answer = await Exchange(app, "POST", "/generate", headers={"origin": "http://page", "cookie": "a=b"}).end()
+    assert (answer.status, answer.headers.get("access-control-allow-credentials")) == (200, allowed)
+
+
 @pytest.mark.parametrize("root", ["", "/api"])
 async def test_sglang_router_probe_paths_are_served(root: str) -> None:
     asked = []

@@ -28,7 +28,7 @@ from sglang_kevlar.server.admin_port import AdminGate
 from sglang_kevlar.server.early_keep_alive import EarlyKeepAlive
 from sglang_kevlar.server.error_formats import EXPOSED_HEADERS
 from sglang_kevlar.server.fast_path import ClientConnections
-from sglang_kevlar.server.limits import Limits
+from sglang_kevlar.server.limits import Limits, cors_options
 from sglang_kevlar.server.messages_key import MessagesKey
 from sglang_kevlar.server.request_ids import RequestIds
 
@@ -46,8 +46,7 @@ def application(router: StandaloneRouter, settings: Settings, keys: Keys, metric
         app = Limits(app, args, admin_paths, metrics, router.failover.slots)
     app = CORSMiddleware(
         EarlyKeepAlive(app, args),
-        allow_origins=args.cors_allowed_origins or ["*"],
-        allow_credentials=True,
+        **cors_options(args),
         allow_methods=["*"],
         allow_headers=["*"],
         expose_headers=[*EXPOSED_HEADERS, RESUMABLE_HEADER.decode()],
