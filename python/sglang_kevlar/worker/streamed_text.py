@@ -68,8 +68,8 @@ class TextDetokenizer(detokenizer_api.Detokenizer):
             elif new and not new.endswith(_REPLACEMENT):
                 _mark_sent(states[row])
                 texts[row] = new
-            elif text == before and not text.endswith(_REPLACEMENT):
-                _drop_long_run(states[row])
+            else:
+                _drop_long_run(states[row], before, text)
         return texts
 
     def _trimmed(self, output: Any, state: Any, reason: Any) -> Any:
@@ -91,9 +91,13 @@ def _mark_sent(state: Any) -> None:
     state.read_offset = len(state.decode_ids)
 
 
-def _drop_long_run(state: Any) -> None:
-    """The unsent tokens have no text. The context before them stays."""
-    if len(state.decode_ids) - state.read_offset > _MAX_TOKENS_WITHOUT_TEXT:
+def _drop_long_run(state: Any, before: str, text: str) -> None:
+    """Forget unsent tokens that add nothing to the text of their context.
+
+    After a context without text, a token may only seem to add nothing, because decoders strip a leading space.
+    """
+    adds_nothing = bool(before) and text == before and not text.endswith(_REPLACEMENT)
+    if adds_nothing and len(state.decode_ids) - state.read_offset > _MAX_TOKENS_WITHOUT_TEXT:
         del state.decode_ids[state.read_offset :]
 
 
