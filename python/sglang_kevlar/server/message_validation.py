@@ -58,12 +58,7 @@ def check_request(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInpu
         if isinstance(message, TokenizedGenerateReqInput) and isinstance(message.return_logprob, list):
             # Clients may send a list for a single prompt too. SGLang then only checks whether it is empty.
             message.return_logprob = bool(message.return_logprob)
-        if io_struct._USE_PICKLE_IPC:
-            _check_types(message)
-        if not frontend_api.pickles_messages():
-            bare = copy.copy(message)
-            bare.mm_inputs = None  # holds objects that are local to this process (`server.media`)
-            check_message(bare)
+        _check_fields(message)
         for name in _INT32:
             if not -(2**31) <= getattr(message.sampling_params, name) < 2**31:
                 raise InvalidRequestError(f"sampling_params.{name}: it is out of range")
@@ -86,6 +81,15 @@ def check_request(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInpu
                 raise InvalidRequestError(f"{name}: it is out of range")
     except InvalidRequestError as error:
         raise InvalidRequestError(f"request {printable(message.rid)}: {error}") from error.__cause__
+
+
+def _check_fields(message: TokenizedGenerateReqInput | TokenizedEmbeddingReqInput) -> None:
+    if io_struct._USE_PICKLE_IPC:
+        _check_types(message)
+    if not frontend_api.pickles_messages():
+        bare = copy.copy(message)
+        bare.mm_inputs = None  # holds objects that are local to this process (`server.media`)
+        check_message(bare)
 
 
 def _check_positions(name: str, positions: list[int], message: Any) -> None:

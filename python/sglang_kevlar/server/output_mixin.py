@@ -116,8 +116,7 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
             batch.customized_info = {}
         if not isinstance(batch, BatchEmbeddingOutput) and any(batch.reasoning_tokens or ()):
             self._note_reasoning(rids, batch.reasoning_tokens)
-        if isinstance(batch, BatchStrOutput) and any(batch.finished_reasons):
-            self._trim_matches(batch, states)
+        self._trim_matches(batch, states)
         while True:
             batch.rids = rows = _Rows(rids)
             try:
@@ -134,8 +133,10 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
                 self.failover.dispatcher.fail(rids[failed], error)
                 rids = [SKIPPED_RID] * (failed + 1) + rids[failed + 1 :]
 
-    def _trim_matches(self, batch: BatchStrOutput, states: list[ReqState | None]) -> None:
+    def _trim_matches(self, batch: BatchOutput, states: list[ReqState | None]) -> None:
         """Cut responses at the match of their ``stop_regex``, which may begin in the text of an earlier output."""
+        if not isinstance(batch, BatchStrOutput) or not any(batch.finished_reasons):
+            return
         for row, (reason, state) in enumerate(zip(batch.finished_reasons, states, strict=True)):
             if state is None or reason is None or not detokenizer_api.has_untrimmed_match(reason):
                 continue

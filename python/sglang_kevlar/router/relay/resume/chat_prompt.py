@@ -122,20 +122,18 @@ async def continuation(
         output = await _format_of(worker, request, prompt, pieces[0], markers, learned)
         texts = output.written(pieces)
     text = "".join(texts)
-    body = with_final_message(request, text)
-    closed = next((at + 1 for at, one in enumerate(texts) if markers and markers.end in one), 0)
+    closed = _closed_count(texts, markers)
     has_input_ids = await takes_input_ids(worker, request)
-    if markers and closed and pieces[-1].kind == REASONING:
+    ends_in_reasoning = pieces[-1].kind == REASONING
+    body = with_final_message(request, text)
+    if markers and closed and ends_in_reasoning:
         # The model has begun to reason again, but any end marker in the message starts the parser in the content.
         if not has_input_ids:
             raise CannotResumeError("it was cut in a second block of reasoning")
         body = with_final_message(request, markers.start)
-    is_own_message = _continued_text(request) is not None
-    counts_by_message = not worker.facts.is_before_1_0_2
-    if counts_by_message and markers and has_input_ids and not (closed or is_own_message or markers.start in text):
-        # The worker takes a continued message for reasoning only if the start marker is in that message.
-        is_open = pieces[-1].kind == REASONING or await opens_reasoning(worker, prompt, markers.start)
-        body = with_final_message(request, markers.start + text) if is_open else body
+    elif markers and has_input_ids and not closed:
+        marker = await _missing_start(worker, request, prompt, text, markers, ends_in_reasoning)
+        body = with_final_message(request, marker + text)
     must_not_think = bool(closed) and await _needs_thinking_off(worker, request, has_input_ids)
     if has_input_ids:
         reasoning = await tokens_by_piece(worker, texts[:closed], output.control_tokens)
@@ -147,15 +145,39 @@ async def continuation(
     else:
         reasoning, tokens = await _tokenize_whole(worker, "".join(texts[:closed]), text, output)
         count = await _appended_tokens(worker, prompt, body, text)
-    is_reasoning = not closed and (pieces[-1].kind == REASONING or not request.get("separate_reasoning", True))
-    history = History(prompt, tokens, is_reasoning, count)
+    history = History(prompt, tokens, _is_reasoning(request, closed, ends_in_reasoning), count)
     rest = carry_over(body, history, worker.facts, unlisted=unlisted_field(request, worker))
     limit = chat_request.token_limit(request) or count
     reasoning_tokens = len(reasoning) if closed else None
     prefix = ChatPrefix(rest.params, text, count, min(count, limit), pieces[-1].kind, reasoning_tokens)
     content = last_content(request, worker.facts, pieces, markers)
-    may_be_uncounted = counts_by_message and is_own_message
-    return replace(prefix, inexact=rest.why_approximate, content=content, may_be_uncounted=may_be_uncounted)
+    return replace(
+        prefix, inexact=rest.why_approximate, content=content, may_be_uncounted=_is_uncounted(request, worker)
+    )
+
+
+def _closed_count(texts: Sequence[str], markers: ReasoningMarkers | None) -> int:
+    """How many of ``texts`` come up to and including the first end marker; 0 if there is none."""
+    return next((at + 1 for at, one in enumerate(texts) if markers and markers.end in one), 0)
+
+
+def _is_reasoning(request: Request, closed: int, ends_in_reasoning: bool) -> bool:
+    return not closed and (ends_in_reasoning or not request.get("separate_reasoning", True))
+
+
+def _is_uncounted(request: Request, worker: Worker) -> bool:
+    """From 1.0.2 on, a worker may count no reasoning tokens if the client continues a message of its own."""
+    return not worker.facts.is_before_1_0_2 and _continued_text(request) is not None
+
+
+async def _missing_start(
+    worker: Worker, request: Request, prompt: list[int], text: str, markers: ReasoningMarkers, ends_in_reasoning: bool
+) -> str:
+    """From 1.0.2 on, a worker takes a continued message for reasoning only if the start marker is in that message."""
+    if worker.facts.is_before_1_0_2 or _continued_text(request) is not None or markers.start in text:
+        return ""
+    is_open = ends_in_reasoning or await opens_reasoning(worker, prompt, markers.start)
+    return markers.start if is_open else ""
 
 
 def last_content(

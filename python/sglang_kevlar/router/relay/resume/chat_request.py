@@ -110,7 +110,7 @@ def needs_whole_response(request: Request, facts: ServerFacts) -> bool:
 
 def as_worker_reads(request: dict[str, Any], facts: ServerFacts) -> dict[str, Any]:
     """From 1.0.2 on, ``"prefix": true`` in a final assistant message stands for ``continue_final_message``."""
-    last = next(reversed(_messages(request)), {})
+    last: dict[str, Any] = next(reversed(_messages(request)), {})
     is_prefix = last.get("prefix") is True and str(last.get("role")).lower() == "assistant"
     return request | {"continue_final_message": True} if is_prefix and not facts.is_before_1_0_2 else request
 

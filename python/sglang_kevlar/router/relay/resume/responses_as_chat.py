@@ -58,7 +58,7 @@ def chat_requests(request: Mapping[str, Any], facts: ServerFacts) -> Iterator[Ev
     check_fields(request, "/v1/responses", facts, _KNOWN_FIELDS)
     if facts.info.get("reasoning_parser") == "gpt-oss":  # Harmony renders this route's prompt, and no other
         raise UntranslatableError
-    if not facts.is_before_1_0_2 and any(tool["type"] in _WEB_TOOLS for tool in request.get("tools") or ()):
+    if _runs_web_tools(request, facts):
         raise UntranslatableError
     chat: Event = {"temperature": _DEFAULT_TEMPERATURE}
     preferred = facts.preferred_params
@@ -79,6 +79,10 @@ def chat_requests(request: Mapping[str, Any], facts: ServerFacts) -> Iterator[Ev
     messages = _with_whole_turns([*instructions, *filter(None, map(_chat_message, items))])
     for is_inline in inline_system_options(facts):
         yield chat | {"messages": messages if is_inline else _with_one_system_message(messages)}
+
+
+def _runs_web_tools(request: Mapping[str, Any], facts: ServerFacts) -> bool:
+    return not facts.is_before_1_0_2 and any(tool["type"] in _WEB_TOOLS for tool in request.get("tools") or ())
 
 
 def output_format(request: Mapping[str, Any]) -> Event | None:

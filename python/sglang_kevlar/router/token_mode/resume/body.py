@@ -112,6 +112,11 @@ def asked(
         body |= _for_observability(original, server)
     if isinstance(original, EmbeddingReqInput) and original.is_cross_encoder_request:
         body = {"rid": message.rid, "text": original.text, "is_cross_encoder_request": True}
+    return _for_release(body, route, server)
+
+
+def _for_release(body: dict[str, Any], route: str, server: ServerFacts) -> dict[str, Any]:
+    """Raises CannotSendError if the worker's release lacks a field that the request needs."""
     if server.is_before_1_0_2:
         # The frontend derives it for every chat. Such a worker follows ``require_reasoning``, as for its own chats.
         body.pop("initial_reasoning_state", None)

@@ -145,12 +145,7 @@ def _after_tokens(
     if message.mm_inputs is not None:
         prompt = with_media_placeholders(message)
         body.pop("text", None)
-    # A prompt must end six tokens before the context. Later tokens are generated again and compared.
-    longest = server.info.get("max_req_input_len")
-    if longest and 0 < (excess := len(message.input_ids or ()) + len(tokens) - longest) <= len(tokens):
-        if no_replay_reason:
-            raise CannotResumeError("it is too close to the end of the context")
-        tokens = tokens[:-excess]
+    tokens = _within_context(len(message.input_ids or ()), tokens, server, no_replay_reason)
     given = sampling(params)
     tracking = _tracking(message, asked, given, model, server)
     if tracking is not None and not no_replay_reason:
@@ -182,6 +177,18 @@ def _after_tokens(
         reasoning_tokens = tracked.tokens
         stops_start = tracked.tokens if _IGNORE_STOP in given else 0
     return Segment(body, len(tokens), reasoning_tokens, approximate, last, stops_start)
+
+
+def _within_context(
+    prompt_length: int, tokens: Sequence[int], server: ServerFacts, no_replay_reason: str
+) -> Sequence[int]:
+    """A prompt must end six tokens before the context. Later tokens are generated again and compared."""
+    longest = server.info.get("max_req_input_len")
+    if longest and 0 < (excess := prompt_length + len(tokens) - longest) <= len(tokens):
+        if no_replay_reason:
+            raise CannotResumeError("it is too close to the end of the context")
+        return tokens[:-excess]
+    return tokens
 
 
 def _tracking(
