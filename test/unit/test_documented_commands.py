@@ -10,6 +10,8 @@ from pathlib import Path
 
 import flag_reference
 from sglang_kevlar import __main__ as cli
+from sglang_kevlar.config.support_matrix import fields_of, option
+from sglang_kevlar.upstream.releases import SUPPORTED
 
 ROOT = Path(__file__).resolve().parents[2]
 # The upgrade notes also name flags and defaults of earlier versions.
@@ -68,6 +70,7 @@ def test_quoted_flags_exist() -> None:
     for file in (runtime / "server_args.py", *runtime.glob("arg_groups/**/*.py")):
         fields = re.findall(r"^    (\w+):", file.read_text(), re.MULTILINE)
         known |= flags_in(file) | {"--" + field.replace("_", "-") for field in fields}
+    known |= {option(field) for release in SUPPORTED for field in fields_of(release)}
     known |= {flag.replace("--", "--no-", 1) for flag in known}
     known |= OTHER_PROGRAMS_FLAGS
     unknown = {

@@ -20,6 +20,7 @@ import torch.distributed as dist
 from sglang.srt.constrained.reasoner_grammar_backend import ReasonerGrammarObject
 from sglang.srt.managers.schedule_batch import FINISH_ABORT, Req
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.upstream.cpu_timeout import call_with_timeout
 
 #: Number of decisions that stay in the store for ranks that lag behind.
@@ -93,9 +94,9 @@ def measure_grammars(original: Callable[..., None], first: Any, entries: list[An
     """
     slow_s = GRAMMAR_LIMIT.per_token_s / 10
     if not vars(first).get("kevlar_leads_slow_batch"):
-        began = time.monotonic()
+        began = clock.monotonic()
         original(first, entries, vocab_mask)
-        if time.monotonic() - began <= slow_s:
+        if clock.monotonic() - began <= slow_s:
             return
     began = time.thread_time()
     for entry in entries:
