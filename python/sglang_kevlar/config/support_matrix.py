@@ -163,7 +163,12 @@ def _recovery_and_test(row: Kind | Served) -> tuple[str, str]:
 
 
 def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = (" | ".join(cell.replace("|", r"\|") for cell in row) for row in (header, ["---"] * len(header), *rows))
+    """Rows that differ only in their first cell become one."""
+    names: dict[tuple[str, ...], list[str]] = {}
+    for name, *rest in rows:
+        names.setdefault(tuple(rest), []).append(name)
+    merged = [("; ".join(alike), *rest) for rest, alike in names.items()]
+    lines = (" | ".join(cell.replace("|", r"\|") for cell in row) for row in (header, ["---"] * len(header), *merged))
     return "".join(f"| {line} |\n" for line in lines) + "\n"
 
 

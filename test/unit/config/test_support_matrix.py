@@ -235,7 +235,7 @@ def test_help_lists_each_recovery_mode():
 def test_untested_rows_of_the_table_are_only_expected():
     rows = [line.split(" | ") for line in support_matrix.markdown().splitlines()]
     served = [cells for cells in rows if len(cells) == 4 and cells[2].startswith(("untested", "`test/"))]
-    assert len(served) == len(SERVED) + len(KINDS)
+    assert sum(len(cells[0].split("; ")) for cells in served) == len(SERVED) + len(KINDS)
     assert all(cells[1].startswith("expected: ") == (cells[2] == "untested") for cells in served)
 
 
