@@ -169,6 +169,16 @@ def print_tool_calls() -> None:
     print(json.dumps(found))
 
 
+def print_untrusted_processor_error() -> None:
+    from sglang_kevlar.upstream.adapter import files_api
+
+    build = sys.modules[files_api.get_processor.__module__]._build_processor_manually
+    try:
+        build("/no/such/model", SimpleNamespace(auto_map={"AutoProcessor": "own.Own"}), False, None)
+    except ValueError as error:
+        print(str(error).replace("\n", " "))
+
+
 def print_endless_parser_error() -> None:
     from sglang.srt.entrypoints.openai.protocol import Function, Tool
     from sglang.srt.function_call.core_types import StreamingParseResult, ToolCallItem

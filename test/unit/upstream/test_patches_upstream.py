@@ -36,6 +36,11 @@ def test_a_process_that_sglang_starts_is_patched_by_its_plugin() -> None:
     assert json.loads(run("install_shim", "load_plugins", "print_ollama_events")) == [["one", " two"]] * 2
 
 
+def test_the_plugin_keeps_a_process_from_running_untrusted_model_code() -> None:
+    said = run("install_patches", "install_shim", "load_plugins", "print_untrusted_processor_error")
+    assert "trust-remote-code" in said.replace("_", "-")
+
+
 def test_a_tool_call_that_arrives_in_one_chunk_keeps_its_arguments() -> None:
     found = json.loads(run("install_patches", "install_shim", "print_tool_calls"))
     arguments = {"city": "Paris, France", "days": 3}
