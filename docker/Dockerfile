@@ -7,7 +7,7 @@
 # docs/getting-started/docker.md says how to run it, and why it is as it is.
 
 # the SGLang release
-ARG UPSTREAM=1.0.1
+ARG UPSTREAM=1.0.2
 ARG BASE=lmsysorg/sglang:v${UPSTREAM}
 # hadolint ignore=DL3006
 FROM ${BASE} AS installed

@@ -12,7 +12,7 @@
 name: sglang-kevlar
 
 x-process: &process
-  image: ${IMAGE:-sglang-kevlar:0.5.0-sglang1.0}
+  image: ${IMAGE:-sglang-kevlar:0.6.0-sglang1.0}
   # Longer than --drain-timeout and the time to end the groups; the default is 10 s, and then SIGKILL.
   stop_grace_period: 100s
   restart: unless-stopped

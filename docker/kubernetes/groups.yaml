@@ -44,7 +44,7 @@ spec:
       terminationGracePeriodSeconds: 3640
       containers:
         - name: group
-          image: sglang-kevlar:0.5.0-sglang1.0
+          image: sglang-kevlar:0.6.0-sglang1.0
           # So that `kubectl describe pod` shows why the container exited.
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

@@ -3,7 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../kubernetes]
 images:
-  - {name: sglang-kevlar, newName: registry.example.com/sglang-kevlar, newTag: 0.5.0-sglang1.0}
+  - {name: sglang-kevlar, newName: registry.example.com/sglang-kevlar, newTag: 0.6.0-sglang1.0}
 replicas:
   - {name: kevlar-group, count: 4}
 patches:

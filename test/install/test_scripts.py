@@ -38,5 +38,5 @@ def test_an_outdated_gpu_driver_causes_no_silent_fallback_to_cpu(tmp_path: Path)
     # The script installs for a CPU if a flag or a variable asks for that.
     for flags, variables in ((["--device", "cpu"], {}), ([], {"KEVLAR_DEVICE": "cpu"})):
         done = serve(tmp_path, *flags, **variables)
-        assert done.returncode == 1 and "==> SGLang 1.0.1 for cpu" in done.stderr, done.stderr
+        assert done.returncode == 1 and "==> SGLang 1.0.2 for cpu" in done.stderr, done.stderr
     assert "KEVLAR_DEVICE gpu: must be" in serve(tmp_path, KEVLAR_DEVICE="gpu").stderr

@@ -166,7 +166,7 @@ WEIGHTS_GB = {
     "Hy4": 774,
     "Nemotron-3.5-Super-VL": 245,
     "ERNIE-5.5-Flash-Preview": 165,
-    "Step-5-Preview": 0,  # unknown; SGLang refuses both commands
+    "Step-5-Preview": 0,  # unknown; SGLang refuses both commands, one only because the stand-in has no MTP layers
     "Ling-3.1-flash": 574,
     "Ling-3.2-air": 129,
     "GigaChat4": 715,
@@ -186,20 +186,19 @@ def draft_config(model: str) -> dict[str, Any]:
     return config
 
 
-#: What SGLang 1.0.2 changes in the stored commands, which are those of the default release. By model and mode.
-_CHANGED_IN_1_0_2: dict[tuple[str, str], dict[str, Any]] = {
+#: How SGLang 1.0.1 differs from the stored commands, which are those of the default release. By model and mode.
+_IN_1_0_1: dict[tuple[str, str], dict[str, Any]] = {
     ("MiniMax-M3.1-Flash", "low-latency"): {
-        "hardware": "B300",
-        "server_args": {"speculative_algorithm": "DSPARK", "enable_megakernel": True},
-        "why_no_kv_reuse": "KV is not reused with --enable-megakernel",
+        "hardware": "B200",
+        "server_args": {"speculative_algorithm": "DSPARK", "enable_nvidia_megakernel": True},
+        "why_no_kv_reuse": "KV is not reused with --enable-nvidia-megakernel",
     },
-    # Only the stand-in lacks those layers, so SGLang may accept the real model.
-    ("Step-5-Preview", "tp4"): {"sglang_refusal": "Step5 MTP requires checkpoint MTP layers"},
-    ("Step-5-Preview", "dp2"): {"sglang_refusal": "Step5 does not support attention data parallelism yet"},
+    ("Step-5-Preview", "tp4"): {"sglang_refusal": "Step5 does not support speculative decoding yet"},
+    ("Step-5-Preview", "dp2"): {"sglang_refusal": "Step5 does not support speculative decoding yet"},
 }
 
 
 def commands() -> list[recommended.Command]:
     """The stored commands, as the installed release of SGLang 1.0 has them."""
-    changes = {} if is_1_0_1() else _CHANGED_IN_1_0_2
+    changes = _IN_1_0_1 if is_1_0_1() else {}
     return [msgspec.structs.replace(one, **changes.get((one.model, one.mode), {})) for one in recommended.commands()]

@@ -13,7 +13,7 @@ patches:
           spec:
             containers:
               - name: router
-                image: sglang-kevlar:0.5.0-sglang1.0
+                image: sglang-kevlar:0.6.0-sglang1.0
                 # SGLang writes caches and sockets.
                 securityContext: {readOnlyRootFilesystem: false}
                 # SGLang takes a while to load, and the launcher replaces a frontend that hangs.

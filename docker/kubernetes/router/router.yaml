@@ -70,7 +70,7 @@ spec:
       terminationGracePeriodSeconds: 3630
       containers:
         - name: router
-          image: sglang-kevlar:0.5.0-router
+          image: sglang-kevlar:0.6.0-router
           # So that `kubectl describe pod` shows why the container exited.
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

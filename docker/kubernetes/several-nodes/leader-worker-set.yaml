@@ -28,7 +28,7 @@ spec:
         terminationGracePeriodSeconds: 120
         containers:
           - name: node
-            image: sglang-kevlar:0.5.0-sglang1.0
+            image: sglang-kevlar:0.6.0-sglang1.0
             securityContext:
               allowPrivilegeEscalation: false
               capabilities: {drop: [ALL]}

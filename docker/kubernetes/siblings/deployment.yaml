@@ -26,7 +26,7 @@ spec:
             matchLabels: {app: llm}
       containers:
         - name: sglang
-          image: sglang-kevlar:0.5.0-sglang1.0-drop-in  # siblings: in place of SGLang's image
+          image: sglang-kevlar:0.6.0-sglang1.0-drop-in  # siblings: in place of SGLang's image
           command: [python3, -m, sglang.launch_server]
           args:
             - --model-path=/models/model

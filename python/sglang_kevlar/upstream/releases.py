@@ -10,8 +10,8 @@ from pathlib import Path
 
 #: The tested releases, oldest first. The tables of each are diffs against those of the next newer release.
 SUPPORTED = ("0.5.21", "0.5.23", "1.0.1", "1.0.2")
-#: The release that ``install-engine`` installs unless it is told another. It need not be the newest.
-DEFAULT = "1.0.1"
+#: The release that ``install-engine`` installs unless it is told another.
+DEFAULT = SUPPORTED[-1]
 
 #: the files in ``patches`` that each release needs; an installation that lacks one is broken
 PATCHES = {

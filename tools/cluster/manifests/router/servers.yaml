@@ -15,7 +15,7 @@ spec:
     spec:
       containers:
         - name: sglang
-          image: sglang-kevlar:0.5.0-sglang1.0
+          image: sglang-kevlar:0.6.0-sglang1.0
           command: [python, -m, sglang.launch_server]
           args:
             - --model-path=/models/model
