@@ -328,13 +328,11 @@ def in_openai_form(response: list[Message]) -> list[Message]:
 
 
 async def _internal_error(request: Request, error: Exception) -> Response:
-    """The response to a request whose endpoint raised ``error`` before responding. Starlette then raises it again."""
-    return refusal(request.scope, Failure(500, "Internal Server Error", "invalid"))
+    """The response to a request whose endpoint raised ``error`` before responding.
 
-
-async def _closing_internal_error(request: Request, error: Exception) -> Response:
-    """Also says that uvicorn closes the connection, as SGLang's own handler does. A proxy might otherwise reuse it."""
-    response = await _internal_error(request, error)
+    Starlette then raises it again, and uvicorn closes the connection. A proxy that is not told so might reuse it.
+    """
+    response = refusal(request.scope, Failure(500, "Internal Server Error", "invalid"))
     response.headers["Connection"] = "close"
     return response
 
@@ -358,8 +356,7 @@ def install(app: Any, plugins: Sequence[ServerPlugin] = ()) -> None:
     app.router.routes.sort(key=lambda route: route not in routes)
     if app.middleware_stack is not None:
         raise RuntimeError("the HTTP app is already serving: no middleware can be added")
-    has_own_handler = Exception in app.exception_handlers
-    app.add_exception_handler(Exception, _closing_internal_error if has_own_handler else _internal_error)
+    app.add_exception_handler(Exception, _internal_error)
     misread = app.exception_handlers[RequestValidationError]
     app.add_exception_handler(RequestValidationError, client_errors.with_short_errors(misread))
     client_errors.record_500_causes()

@@ -19,8 +19,8 @@ from sglang_kevlar.router.shared.errors import CannotResumeError
 from sglang_kevlar.router.token_mode.resume.body import asked
 from sglang_kevlar.router.token_mode.resume.continuation import next_segment
 from sglang_kevlar.router.token_mode.resume.model import Model
-from sglang_kevlar.router.token_mode.resume.reasoning import Markers
 from sglang_kevlar.router.workers.server_info import ServerFacts, facts_of
+from sglang_kevlar.upstream.reasoning_markers import Markers
 from sglang_kevlar.worker.messages import as_resumed
 
 EOS, THINK_END = 0, (90, 91)

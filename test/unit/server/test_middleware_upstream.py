@@ -22,7 +22,6 @@ from starlette.routing import Match
 
 from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.upstream_app import FAILURE, MESSAGES, REGULAR_END, REQUESTS, StubManager, serving
-from kevlar_testing.release_lines import IS_BEFORE_1_0_2
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.server import body_limit
 from sglang_kevlar.server.outcome import RequestOutcome
@@ -138,7 +137,7 @@ def test_an_endpoint_that_raises_returns_a_non_retryable_500(
     assert response.status_code == 500
     assert response.headers["x-should-retry"] == "false"
     assert message_of(response.json()) == "Internal Server Error"
-    if not key and not IS_BEFORE_1_0_2:
+    if not key:
         assert response.headers["connection"] == "close"
 
 

@@ -402,6 +402,12 @@ def test_only_adapters_read_sglangs_attributes_with_a_default():
     assert found == {("request_fields.py", "<message>"), ("request_fields.py", "<message.sampling_params>")}
 
 
+def test_only_upstream_tells_releases_apart_by_their_fields():
+    asks_for_field = re.compile(r'"\w+" (not )?in \w+\.__(dataclass|struct)_fields__')
+    others = (file for file in FILES if file.is_relative_to(SOURCES / "sglang_kevlar") and "upstream" not in file.parts)
+    assert [file.name for file in others if asks_for_field.search(file.read_text())] == []
+
+
 def test_attributes_that_the_newest_adapter_reads_with_a_default_are_declared_seams():
     seams = contract.declarations(SUPPORTED[-1])
     declared = {name for seam in seams for name in (seam.name.rpartition(".")[2], *seam.fields, *seam.passes)}

@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from sglang.srt.managers.io_struct import GenerateReqInput
 from sglang.srt.managers.tokenizer_manager import TokenizerManager
 from sglang.srt.parser.reasoning_parser import ReasoningParser
 from sglang.srt.runtime_context import get_serving
@@ -20,12 +19,12 @@ from sglang_kevlar.core.membership import Event
 from sglang_kevlar.router.token_mode.compatibility import WorkerCompatibility
 from sglang_kevlar.router.token_mode.resume.channel import TokenModeChannels
 from sglang_kevlar.router.token_mode.resume.model import Model
-from sglang_kevlar.router.token_mode.resume.reasoning import Markers
 from sglang_kevlar.router.workers.client_request import ClientRequest
 from sglang_kevlar.router.workers.source import ExternalWorkers
 from sglang_kevlar.router.workers.table import WorkerAddress, addresses_from_flags
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
+from sglang_kevlar.upstream.reasoning_markers import Markers
 
 
 def source_of(
@@ -96,6 +95,5 @@ def model_of(manager: TokenizerManager) -> Model:
     if name and tokenizer is not None:
         parser = ReasoningParser(model_type=name, stream_reasoning=False, tokenizer=tokenizer)
         think_end = tuple(parser.detector.get_think_end_token_ids(tokenizer) or ())
-        if "initial_reasoning_state" in GenerateReqInput.__dataclass_fields__:  # no other request needs them
-            markers = Markers.of(parser.detector, tokenizer)
+        markers = Markers.of(parser.detector, tokenizer)
     return Model(tokenizer, frozenset(ends), think_end, markers)

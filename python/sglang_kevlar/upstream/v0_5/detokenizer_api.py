@@ -8,6 +8,12 @@ from typing import Any, NamedTuple
 
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 
+TRIMS_MATCHES = False
+
+
+def with_untrimmed_match(reason: dict[str, Any], match: str) -> dict[str, Any]:
+    return reason
+
 
 def has_untrimmed_match(reason: dict[str, Any]) -> bool:
     return False

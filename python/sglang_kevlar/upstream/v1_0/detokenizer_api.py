@@ -7,12 +7,20 @@ from typing import Any
 
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 
+from sglang_kevlar.upstream.v1_0 import is_1_0_1
 from sglang_kevlar.upstream.v1_0.outputs_api import tokens
 
 #: Entries of a finish reason that are not for clients: the text that a ``stop_regex`` has matched, and the number of
 #: characters after a match. SGLang 1.0.1 has neither.
 _MATCHED_TEXT = "_trim_str"
 _LENGTH_AFTER_MATCH = "_trim_suffix_len"
+#: whether `trim_match` and `with_untrimmed_match` may be called
+TRIMS_MATCHES = not is_1_0_1()
+
+
+def with_untrimmed_match(reason: dict[str, Any], match: str) -> dict[str, Any]:
+    """The finish reason of a response whose text ends with ``match``, which `trim_match` is to remove."""
+    return {**reason, _MATCHED_TEXT: match, _LENGTH_AFTER_MATCH: 0}
 
 
 def has_untrimmed_match(reason: dict[str, Any]) -> bool:

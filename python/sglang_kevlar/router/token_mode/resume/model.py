@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sglang_kevlar.router.shared.text import REPLACEMENT_CHARACTER
-from sglang_kevlar.router.token_mode.resume.reasoning import Markers
+from sglang_kevlar.upstream.reasoning_markers import Markers
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
-from sglang.srt.sampling.sampling_params import SamplingParams
 
 from sglang_kevlar.core.request_fields import GRAMMARS
 from sglang_kevlar.router.shared import text
@@ -17,12 +16,11 @@ from sglang_kevlar.router.token_mode.resume.continuation import Segment
 from sglang_kevlar.router.token_mode.resume.events import Beam, Event, Meta, TextEvent
 from sglang_kevlar.router.token_mode.resume.model import Model
 from sglang_kevlar.server.fast_path import FastPathWriter
+from sglang_kevlar.upstream.adapter import detokenizer_api
 from sglang_kevlar.worker.messages import resume_of
 
 #: The logprob lists in ``meta_info``, without the prefixes "output_" and "input_".
 LOGPROBS = ("token_logprobs", "top_logprobs", "token_ids_logprobs")
-#: The release that has this parameter also trims the text that a finish reason names.
-_FRONTEND_TRIMS_MATCHES = "ignore_stop_in_reasoning" in SamplingParams.__struct_fields__
 
 
 class DivergedError(Exception):
@@ -203,7 +201,7 @@ class WorkerResponse:
         The match of a pattern may begin in earlier text, which a worker's stream cannot take back.
         """
         matched = reason.get("matched")
-        if not (_FRONTEND_TRIMS_MATCHES and isinstance(matched, str)):
+        if not (detokenizer_api.TRIMS_MATCHES and isinstance(matched, str)):
             return reason
         whole, before = self._text_until(len(self.tokens)), self._text_until(len(self.tokens) - 1)
         is_pattern = matched not in (self.message.sampling_params.stop_strs or ())
@@ -212,7 +210,7 @@ class WorkerResponse:
             return reason
         start, end = span
         self._text, self._repeated_characters = whole[self._characters : end], 0
-        return {**reason, "_trim_str": whole[start:end], "_trim_suffix_len": 0}
+        return detokenizer_api.with_untrimmed_match(reason, whole[start:end])
 
     def _row(self, meta: Meta, reason: dict[str, Any] | None, beams: list[Beam] | None = None) -> Row:
         fresh = self.tokens[self._delivered :]
