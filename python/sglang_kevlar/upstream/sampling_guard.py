@@ -24,6 +24,7 @@ from sglang.srt.managers.schedule_batch import FINISH_ABORT
 
 from sglang_kevlar.core.resume_state import NON_FINITE_LOGITS
 from sglang_kevlar.upstream import contract
+from sglang_kevlar.upstream.draft_sampling import first_columns
 from sglang_kevlar.upstream.logit_processors import error_of, refuse_unreadable
 from sglang_kevlar.upstream.request_hooks import add_hook
 from sglang_kevlar.upstream.sampling_markers import IMPOSSIBLE, MAX_ABS_LOGIT, NON_FINITE
@@ -122,6 +123,34 @@ def mark_results(model_worker: Any, when_sampled: Callable[[Any, Callable[[Any],
         return result
 
     model_worker.forward_batch_generation = forward_and_mark
+    # By name, because only a server with DFLY should import that module.
+    if type(model_worker).__name__ == "HY4DFlyWorkerV2":
+        _guard_greedy_blocks(model_worker)
+
+
+def _guard_greedy_blocks(model_worker: Any) -> None:
+    """This worker verifies its drafts by an argmax, with neither the sampler nor the sampling pipeline."""
+    verify, decode = model_worker._verify, model_worker._forward_decode
+
+    def verify_and_guard(*args: Any) -> Any:
+        target, *others = verify(*args)
+        if contract.holds("sampling-guard"):
+            target.logits_output.kevlar_block_markers = guard(target.logits_output.next_token_logits)
+        return target, *others
+
+    def decode_and_keep_markers(*args: Any) -> Any:
+        result = decode(*args)
+        keep_accepted_markers(result.logits_output, result.accept_lens)
+        return result
+
+    model_worker._verify, model_worker._forward_decode = verify_and_guard, decode_and_keep_markers
+
+
+def keep_accepted_markers(logits_output: Any, accept_lens: torch.Tensor) -> None:
+    """After a block of drafts is verified. The rows after a rejected draft yield no token, so they abort no request."""
+    if (markers := vars(logits_output).pop("kevlar_block_markers", None)) is not None:
+        markers = markers.view(len(accept_lens), -1)
+        logits_output.kevlar_impossible = markers * first_columns(accept_lens, markers.shape[1])
 
 
 def _mark(result: Any) -> None:

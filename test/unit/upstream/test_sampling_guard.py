@@ -5,11 +5,12 @@ from __future__ import annotations
 from array import array
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 
-from kevlar_testing.release_lines import IS_0_5, only_on
+from kevlar_testing.release_lines import IS_0_5, needs_1_0_2, only_on
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -182,6 +183,31 @@ def test_a_nan_in_any_shard_of_the_vocabulary_marks_its_row() -> None:
     layout = SimpleNamespace(kind="vocab", process_group=lambda: group)
     tokens = verify_block([[0.0], [NAN], [0.0], [0.0]], accepted=[2, 2], layout=layout)
     assert tokens == [1, sampling_guard.NON_FINITE, 1, sampling_guard.NON_FINITE]
+
+
+@needs_1_0_2("earlier releases have DFLY only for Hy4 Flash, which uses the sampling pipeline")
+def test_an_invalid_row_of_hy4s_greedy_block_is_marked_only_if_it_yields_a_token() -> None:
+    from sglang.srt.model_executor.forward_mode import ForwardMode
+    from sglang.srt.speculative import dfly_worker_v2
+
+    valid, nan = [0.0, 1.0], [NAN, NAN]
+    output = SimpleNamespace(next_token_logits=torch.tensor([valid, nan, valid, nan]), hidden_states=None)
+    target = Mock(logits_output=output)
+    candidates = torch.tensor([[1, 1], [1, 0]])  # the second request's draft is wrong
+    worker = object.__new__(dfly_worker_v2.HY4DFlyWorkerV2)
+    vars(worker).update(block_size=2, _commit_state=Mock(), _tp_sync=SimpleNamespace(sync=lambda _site, each: each))
+    worker._verify = lambda _batch, _drafts: (target, candidates, None)
+    sampling_guard.mark_results(worker, scheduler_api.when_sampled)
+
+    lengths = torch.tensor([5, 5])
+    drafts = dfly_worker_v2.make_draft_input_v2(bonus_tokens=candidates[:, 0], new_seq_lens=lengths)
+    batch = SimpleNamespace(
+        forward_mode=ForwardMode.DECODE, is_extend_in_batch=False, spec_info=drafts, seq_lens=lengths
+    )
+    result = worker.forward_batch_generation(batch)
+    assert result.accept_lens.tolist() == [2, 1]
+    assert result.next_token_ids.tolist()[:3] == [1, sampling_guard.NON_FINITE, 1]
+    assert result.next_token_ids[3] >= 0
 
 
 class Orchestrator(SimpleNamespace):

@@ -73,10 +73,8 @@ def _guard_block(original: Callable[..., Any], step: Any, logits_output: Any, **
 
 
 def _keep_accepted_markers(original: Callable[..., Any], step: Any, accept: Any, *, logits_output: Any) -> Any:
-    """The rows after a rejected draft yield no token, so they abort no request."""
     accept = original(step, accept, logits_output=logits_output)
-    if (markers := vars(logits_output).pop("kevlar_block_markers", None)) is not None:
-        logits_output.kevlar_impossible = markers.view(accept.tokens.shape) * accept.accept_mask()
+    sampling_guard.keep_accepted_markers(logits_output, accept.accept_lens)
     return accept
 
 
