@@ -96,6 +96,7 @@ class RouterPlugin(ServerPlugin):
         workers.on_join, workers.on_change = compatibility.joins, compatibility.follow_workers
         if not plan.unread.all:
             compatibility.vocab_size = manager.model_config.vocab_size
+            compatibility.architectures = manager.model_config.hf_config.architectures or ()
         if not plan.unread.all and contract.holds_or_warn("settings-reload"):
             from sglang_kevlar.router.token_mode.reload import reload_settings
 

@@ -433,6 +433,25 @@ async def test_the_router_reloads_its_settings_once_all_workers_agree(new, fails
             assert chat.headers.get(REASON) == mark and applied == new[:reloads]
 
 
+@pytest.mark.parametrize(
+    ("architecture", "algorithm", "reason"),
+    [
+        ("HYV4ForCausalLM", "DFLY", "settings"),
+        ("HYV4ForCausalLM", "EAGLE", None),
+        ("HYV4FlashForConditionalGeneration", "DFLY", None),
+    ],
+)
+@pytest.mark.io
+async def test_requests_for_a_worker_with_a_greedy_default_are_relayed(architecture, algorithm, reason):
+    async with worker(respond_json) as server, frontend(server, unread=Unparsed()) as ours:
+        ours.side.architectures, ours.side.reload = [architecture], lambda values: pytest.fail("nothing to reload")
+        info = {"version": version("sglang"), "speculative_algorithm": algorithm}
+        await ours.side.joins(WorkerAddress(url=server.url), info)
+        ours.side.follow_workers()
+        chat = await ours.ask("/v1/chat/completions", REQUESTS["/v1/chat/completions"])
+        assert chat.headers.get(REASON) == reason
+
+
 @pytest.mark.io
 async def test_reload_delayed_by_an_endless_response_is_retried(monkeypatch):
     monkeypatch.setattr(reload, "WAIT_TIMEOUT_S", 0.05)

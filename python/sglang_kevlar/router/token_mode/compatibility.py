@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from importlib.metadata import version
 from typing import Any
@@ -66,6 +66,7 @@ class WorkerCompatibility:
         self._app: Any = None
         #: of the workers' model; None if the frontend cannot load the model's files
         self.vocab_size: int | None = None
+        self.architectures: Sequence[str] = ()
         #: for every response that the frontend writes itself
         self.response_headers: list[tuple[bytes, bytes]] = []
         #: applies new settings to the frontend (`reload.reload_settings`); None if it cannot load the model's files
@@ -94,6 +95,8 @@ class WorkerCompatibility:
 
     async def _compare_worker(self, server: WorkerAddress, info: ServerInfo) -> None:
         outdated = settings.outdated(self._used_settings, info)
+        if settings.has_greedy_default(info, self.architectures):
+            outdated = Unparsed(all="a worker's --speculative-algorithm DFLY makes greedy decoding its default")
         if self._app is not None and not self._reasons(outdated):
             # The same flags may name a tokenizer or a template whose file has changed.
             with suppress(OSError):
@@ -134,7 +137,8 @@ class WorkerCompatibility:
         """Every serving worker differs from the router. If all differ in the same way, a rollout has ended."""
         used = self._used_settings
         values, *others = ({name: each.info[name] for name in settings.changed(used, each.info)} for each in workers)
-        if self.reload is None or any(other != values for other in others):
+        is_futile = any(settings.has_greedy_default(each.info, self.architectures) for each in workers)
+        if self.reload is None or is_futile or any(other != values for other in others):
             return
         self._may_reload = False
         if fixed := settings.needs_restart(values, namespace_of(ServerArgs)):

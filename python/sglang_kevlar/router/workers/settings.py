@@ -71,6 +71,7 @@ LIMITS = frozenset(
 )
 #: These may differ between workers of one model. `server_info.ServerFacts.difference` compares the model itself.
 _MAY_DIFFER = frozenset({"model_path", "tokenizer_path", "revision", "weight_version", "lora_paths"})
+_GREEDY_WITH_DFLY = frozenset({"HYV4ForCausalLM", "HYV4VLForConditionalGeneration"})
 #: The fields of ``/server_info`` that are not settings.
 _NO_SETTINGS = frozenset(
     """
@@ -119,6 +120,14 @@ def outdated(used: Mapping[str, Any], info: Mapping[str, Any]) -> Unparsed:
     for name in changed(used, info):
         why.setdefault(scope_of(name), f"a worker's {option(name)} is {info[name]}, and the router's is {used[name]}")
     return Unparsed(**why)
+
+
+def has_greedy_default(info: Mapping[str, Any], architectures: Sequence[str]) -> bool:
+    """Whether the worker decodes greedily unless a request says otherwise, and refuses to sample.
+
+    That follows from a setting that a router cannot adopt, because its frontend would then expect to run the drafts.
+    """
+    return info.get("speculative_algorithm") == "DFLY" and not _GREEDY_WITH_DFLY.isdisjoint(architectures)
 
 
 def outdated_for_any(workers: Sequence[Unparsed]) -> Unparsed:
