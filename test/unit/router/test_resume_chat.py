@@ -236,6 +236,41 @@ def test_the_prompt_has_the_markers_that_the_model_wrote(
     assert worker.bodies[0]["max_tokens"] == CHAT["max_tokens"] - len(prompt) + len(f"Q:{opening}")
 
 
+EOS = event({}, "stop", matched_stop=2) + sse.DONE
+#: the responses to the question whether a parser repeats unclosed reasoning
+REPEATS, KEEPS = event({REASONING: "x"}) + event({CONTENT: "x"}) + EOS, event({REASONING: "x"}) + EOS
+
+
+@pytest.mark.parametrize(
+    ("opening", "responses", "content"),
+    [
+        ("<think>", [EOS, REPEATS], "ab"),
+        ("<think>", [EOS, KEEPS], ""),
+        ("<think>", [event({}, "length") + sse.DONE], ""),
+        ("<think>", [event({CONTENT: "c"}) + EOS], "c"),
+        ("", [EOS], ""),
+    ],
+    ids=["repeated", "another parser", "cut short", "closed", "the model has opened it"],
+)
+def test_unclosed_reasoning_becomes_content_where_the_worker_would_repeat_it(
+    opening: str, responses: list[bytes], content: str
+) -> None:
+    worker = ScriptedWorker(ROLE + event({REASONING: "b"}) + responses[0], *responses[1:], opening=opening)
+    worker.facts = dataclasses.replace(worker.facts, version="1.0.2")
+    client = resume(worker, [ROLE, event({REASONING: "a"})])
+    deltas = [one["choices"][0]["delta"] for one in sse.decode(client.received) if one]
+    assert "".join(delta.get(CONTENT) or "" for delta in deltas) == content
+    assert worker.responses == []
+
+
+def test_reasoning_that_was_repeated_as_content_is_not_continued() -> None:
+    worker = ScriptedWorker(ROLE + EOS, opening="<think>")
+    worker.facts = dataclasses.replace(worker.facts, version="1.0.2")
+    client = resume(worker, [ROLE, *map(event, [{REASONING: "a"}, {REASONING: "b"}, {CONTENT: "ab"}])])
+    assert worker.prompts == ["Q:<think>ab"]
+    assert CONTENT not in client.received.decode().replace(REASONING, "")
+
+
 def test_text_that_was_held_back_is_tokenized_with_the_piece_before_it() -> None:
     assert joined_into_tokens(["a", " ", "<b", "c", " ", "🎉", "é"]) == ["a", " <b", "c", " 🎉", "é"]
 

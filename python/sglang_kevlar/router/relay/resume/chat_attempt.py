@@ -141,7 +141,9 @@ class ResumedChoice:
         return delta
 
     def _finish(self, choice: Event) -> None:
-        if not self.has_caught_up and choice["finish_reason"] != "abort":
+        # The worker that resumes a chat does not repeat its reasoning.
+        has_only_repeat_left = self.history.repeats_reasoning and self._filters.keys() == {(CONTENT, None)}
+        if not (self.has_caught_up or has_only_repeat_left) and choice["finish_reason"] != "abort":
             raise ReplayDivergedError
         # After a tool call the Rust server may send a second finish reason.
         self.finish = self.finish or choice | {"delta": {REASONING: None}, "logprobs": None}
@@ -217,6 +219,13 @@ class ChatAttempt:
             if has_stopped:
                 return True
         return False
+
+    def write_content(self, text: str) -> None:
+        """Add ``text``, which stands for no tokens, to the only choice."""
+        history = self.choices[0].history
+        choice = {"index": history.index, "delta": {CONTENT: text}, "logprobs": None, "finish_reason": None}
+        usage = {"usage": self.usage} if self._wants_continuous_usage else {}
+        self._write(history.head | {"choices": [choice]} | usage)
 
     def _check_state(self, first: Piece, usage: Event | None) -> None:
         """Check that the worker's parser and grammar are in the state in which the delivered text has left them."""

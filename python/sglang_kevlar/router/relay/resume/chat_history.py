@@ -101,6 +101,16 @@ class DeliveredChoice:
         self.pieces.append(piece)
         self.logprob_ends.append(0)
 
+    @property
+    def reasoning(self) -> str:
+        return "".join(piece.text for piece in self.pieces[: self.reasoning_pieces])
+
+    @property
+    def repeats_reasoning(self) -> bool:
+        """Whether the content is the reasoning again, as after an EOS in the reasoning (`unclosed_reasoning`)."""
+        is_one_piece = len(self.pieces) == self.reasoning_pieces + 1
+        return is_one_piece and self.pieces[-1] == Piece(CONTENT, self.reasoning)
+
     def logprob_tokens_after(self, pieces: int) -> list[str]:
         return self.logprob_tokens[max(self.logprob_ends[:pieces], default=0) :]
 

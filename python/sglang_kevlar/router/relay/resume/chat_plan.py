@@ -149,6 +149,8 @@ class _Cut:
         self.is_repeatable = sampling.is_repeatable(request, facts) or bool(
             facts.info.get("enable_deterministic_inference")
         )
+        #: whether the last piece may stand for no tokens (`unclosed_reasoning`)
+        self._may_have_ended = choice.repeats_reasoning and not facts.is_before_1_0_2
         self._tries = 1 if self.is_repeatable else UNSEEDED_TRIES
         starts = self._chat_starts()
         if self.is_repeatable:
@@ -167,7 +169,10 @@ class _Cut:
         return self.by_chat[: next((at + 1 for at, step in enumerate(self.by_chat) if step.kept == self._pieces), 0)]
 
     def continue_by_generate(self) -> list[Step]:
-        return [] if self._is_in_value else [Step(Route.GENERATE, self._pieces)] * self._tries
+        if self._is_in_value:
+            return []
+        before_repeat = [Step(Route.GENERATE, self._pieces - 1)] if self._may_have_ended else []
+        return before_repeat + [Step(Route.GENERATE, self._pieces)] * self._tries
 
     def pin_call(self) -> list[Step]:
         return [Step(Route.CHAT, max(step.kept for step in self.by_chat), is_pinned=True)] * self._tries
@@ -188,7 +193,7 @@ class _Cut:
         if latest and latest == len(choice.pieces):
             # The last token is generated again if its log-probs are missing, or a stop string may have cut it short.
             lacks_logprobs = request.get("logprobs") and not choice.logprob_ends[-1]
-            if lacks_logprobs or (self.is_repeatable and request.get("stop")):
+            if lacks_logprobs or self._may_have_ended or (self.is_repeatable and request.get("stop")):
                 starts.insert(0, latest - 1)
         if chat_request.has_grammar(request):
             starts.append(min(latest, choice.reasoning_pieces))

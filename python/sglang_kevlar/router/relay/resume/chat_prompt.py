@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from sglang_kevlar.core import request_fields
-from sglang_kevlar.router.relay.resume import chat_request
-from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, Piece
+from sglang_kevlar.router.relay.resume import chat_request, sse
+from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, Piece, pieces_of
 from sglang_kevlar.router.relay.resume.chat_request import Request
 from sglang_kevlar.router.relay.resume.output_format import OutputFormat
 from sglang_kevlar.router.relay.resume.sampling import Stops
@@ -60,6 +60,14 @@ class ChatPrefix:
     def text_for(self, stops: Stops) -> str:
         """The end of `text` in which ``stops`` may match."""
         return self.content if stops.skips_reasoning else self.text
+
+
+async def generate(worker: Worker, body: dict[str, Any]) -> list[Piece]:
+    """The pieces of a short chat that no client sees."""
+    received: list[bytes] = []
+    await worker.stream(CHAT_PATH, body | {"stream": True}, received.append, is_probe=True)
+    choices = (choice for event in sse.decode(b"".join(received)) if event for choice in event["choices"])
+    return [piece for choice in choices for piece in pieces_of(choice["delta"])]
 
 
 async def end_of_prompt(worker: Worker, prompt: list[int]) -> str:

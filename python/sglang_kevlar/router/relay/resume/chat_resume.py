@@ -20,6 +20,7 @@ from sglang_kevlar.router.relay.resume import (
     pinned_schema,
     raw_chat,
     sampling,
+    unclosed_reasoning,
     worker_text,
 )
 from sglang_kevlar.router.relay.resume.call_check import InvalidCallError
@@ -151,12 +152,22 @@ class ChatResume:
                 failure = failure if failure and isinstance(error, NotApplicableError) else error
                 request.pop("rid", None)  # the worker may not have aborted the last attempt yet
                 continue
-            if stop is not None and (finish := attempt.choices[0].finish):
-                finish.update(finish_reason="stop", matched_stop=stop)
+            await self._end_choice(request, attempt, stop)
             self.mark(why_approximate)
             return attempt
         assert failure is not None
         raise failure
+
+    async def _end_choice(self, request: dict[str, Any], attempt: ChatAttempt, stop: str | None) -> None:
+        """Add what the worker cannot know of the choice's end. ``stop``: one that the delivered text has matched."""
+        (resumed,) = attempt.choices
+        finish = resumed.finish or {}
+        if stop is not None:
+            finish.update(finish_reason="stop", matched_stop=stop)
+        if text := await unclosed_reasoning.missing_content(
+            self.worker, request, resumed.history, attempt.prefix, finish
+        ):
+            attempt.write_content(text)
 
     def _request_of(self, choice: DeliveredChoice) -> dict[str, Any]:
         """The request for one choice alone."""

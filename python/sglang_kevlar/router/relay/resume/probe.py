@@ -10,8 +10,8 @@ import asyncio
 import logging
 from typing import Any
 
-from sglang_kevlar.router.relay.resume import chat_prompt, chat_request, format_probe, sse, worker_text
-from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING, Piece, pieces_of
+from sglang_kevlar.router.relay.resume import chat_prompt, chat_request, format_probe, worker_text
+from sglang_kevlar.router.relay.resume.chat_history import CONTENT, REASONING
 from sglang_kevlar.router.relay.resume.stream import ReasoningMarkers, ResumeSettings, Worker
 from sglang_kevlar.router.workers.server_info import ServerFacts
 
@@ -76,24 +76,17 @@ async def _find_markers(worker: Worker, settings: ResumeSettings) -> ReasoningMa
     return None
 
 
-async def _generate(worker: Worker, body: dict[str, Any]) -> list[Piece]:
-    received: list[bytes] = []
-    await worker.stream(chat_prompt.CHAT_PATH, body | {"stream": True}, received.append)
-    choices = (choice for event in sse.decode(b"".join(received)) if event for choice in event["choices"])
-    return [piece for choice in choices for piece in pieces_of(choice["delta"])]
-
-
 async def _next_kind(worker: Worker, chat: dict[str, Any], text: str) -> str:
     """Whether the worker parses an ordinary token after ``text`` as reasoning or as content."""
     (tokens,) = await worker_text.tokenize(worker, ["x"])
     body = chat_prompt.with_final_message(chat, text) | {"max_tokens": 1, "logit_bias": {str(tokens[-1]): 100}}
-    return next((piece.kind for piece in await _generate(worker, body)), "")
+    return next((piece.kind for piece in await chat_prompt.generate(worker, body)), "")
 
 
 async def _writes_start(worker: Worker, chat: dict[str, Any], start: str) -> bool:
     """False only if the model is seen to reason without a start marker."""
     chat = chat | {"max_tokens": _START_TOKENS}
-    raw = await _generate(worker, chat | {"separate_reasoning": False, "skip_special_tokens": False})
+    raw = await chat_prompt.generate(worker, chat | {"separate_reasoning": False, "skip_special_tokens": False})
     if start.strip() in "".join(piece.text for piece in raw):
         return True
-    return all(piece.kind != REASONING for piece in await _generate(worker, chat))
+    return all(piece.kind != REASONING for piece in await chat_prompt.generate(worker, chat))
