@@ -1,7 +1,7 @@
 """Hy4: an indexer that pools its keys over groups of four tokens, sliding windows, hyper-connections, and DFLY.
 
-The indexer's unpooled keys and their positions are in buffers of the model, and not in the KV pool. A copy lacks them,
-and no page needs them, because a page has only complete groups.
+The indexer's unpooled keys and their positions are in buffers beside the KV. A copy lacks them, and no page needs them,
+because a page has only complete groups.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from sglang.srt.models import hunyuan_v4_flash, hunyuan_v4_flash_dfly
 from sglang.srt.speculative.dfly_worker_v2 import DFlyWorkerV2
 from torch.nn.functional import linear, rms_norm
 
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2
 from kevlar_testing.stand_ins import sparse_attention
 from kevlar_testing.stand_ins.patching import pin, replace, returning, rewrite
 from kevlar_testing.stand_ins.sparse_attention import INDEX_DIM, hadamard, quantize
@@ -45,7 +46,8 @@ def install() -> None:
         fused_hy4_ihc_post=_after_layer,
         ihc_fuses_out_norm=returning(False),
     )
-    rewrite(DFlyWorkerV2._forward_decode, {"torch.cuda.current_stream()": "None"})
+    verify = DFlyWorkerV2._forward_decode if IS_BEFORE_1_0_2 else DFlyWorkerV2._verify
+    rewrite(verify, {"torch.cuda.current_stream()": "None"})
     _complete_dummy_weights()
 
 
@@ -105,19 +107,46 @@ def _store_pooled_keys(
     sparse_attention.store_index_keys(index_buf, slots, quantized, scales, page_size)
 
 
-def _store_decoded_keys(keys, norm, eps, out_loc, seq_lens, pages, raw_keys, *pooling, rope_xyz, mrope_section):
-    """Each token has its own row of ``pages``. The last token of a group pools it."""
-    raw_keys[out_loc] = rms_norm(keys, (INDEX_DIM,), norm, eps)
-    rows = ((seq_lens > 0) & (seq_lens % _GROUP_TOKENS == 0)).nonzero().flatten()
+def _store_decoded_keys(
+    keys,
+    norm,
+    eps,
+    out_loc,
+    seq_lens,
+    pages,
+    raw_keys,
+    *pooling,
+    rope_xyz,
+    mrope_section,
+    req_pool_indices=None,
+    ring_size=0,
+):
+    """Each token has its own row of ``pages``. The last token of a group pools it.
+
+    With a ``ring_size``, the unpooled keys and their positions are in a ring for each request, and not in KV slots.
+    """
+
+    def places(tokens, rows):
+        if ring_size:
+            return req_pool_indices[rows].long().unsqueeze(1) * ring_size + tokens % ring_size
+        return _slots(tokens, pages, rows)
+
+    raw_keys, ends = raw_keys.view(-1, INDEX_DIM), seq_lens.long().unsqueeze(1)
+    live = ((seq_lens > 0) & (out_loc > 0)).nonzero().flatten()
+    raw_keys[places(ends[live] - 1, live)[:, 0]] = rms_norm(keys[live], (INDEX_DIM,), norm, eps)
+    rows = live[seq_lens[live] % _GROUP_TOKENS == 0]
     if len(rows):
-        tokens = seq_lens[rows].long().unsqueeze(1) - _GROUP_TOKENS + torch.arange(_GROUP_TOKENS)
-        members = _slots(tokens, pages, rows)
-        positions = tokens[:, 0] if rope_xyz is None else rope_xyz[members[:, 0]]
-        _store_pooled_keys(raw_keys, members, positions, members[:, 0], *pooling, mrope_section)
+        tokens = ends[rows] - _GROUP_TOKENS + torch.arange(_GROUP_TOKENS)
+        members = places(tokens, rows)
+        positions = tokens[:, 0] if rope_xyz is None else rope_xyz.view(-1, 3)[members[:, 0]]
+        _store_pooled_keys(raw_keys, members, positions, _slots(tokens, pages, rows)[:, 0], *pooling, mrope_section)
 
 
 def _store_verified_keys(keys, norm, eps, out_loc, block_starts, *args, **options):
-    seq_lens = block_starts.unsqueeze(1) + 1 + torch.arange(len(keys) // len(block_starts))
+    width = len(keys) // len(block_starts)
+    if "req_pool_indices" in options:
+        options["req_pool_indices"] = options["req_pool_indices"].repeat_interleave(width)
+    seq_lens = block_starts.unsqueeze(1) + 1 + torch.arange(width)
     _store_decoded_keys(keys, norm, eps, out_loc, seq_lens.flatten(), *args, **options)
 
 
