@@ -24,6 +24,13 @@ def _file(pid: int) -> int:
     return os.open(f"{os.environ['KEVLAR_TRACE_DIR']}/{pid}.trace", os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o644)
 
 
+def _new_token_ratio(scheduler: Any) -> float:
+    """Not through our adapter, because this also runs in unmodified SGLang servers."""
+    if hasattr(scheduler, "new_token_ratio_tracker"):  # SGLang 1.0.1
+        return scheduler.new_token_ratio_tracker.current
+    return scheduler.decode_token_estimator.new_token_ratio
+
+
 def _write(scheduler: Any, batch: Any) -> None:
     global _written_at
     if batch is None and time.monotonic() - _written_at < IDLE_INTERVAL_S:
@@ -38,7 +45,7 @@ def _write(scheduler: Any, batch: Any) -> None:
         "prefixes": [req.origin_input_ids[0] for req in running],
         "queued": len(scheduler.waiting_queue),
         "is_closed": scheduler.running_batch.batch_is_full,
-        "free": scheduler.max_total_num_tokens - used_tokens - left_tokens * scheduler.new_token_ratio_tracker.current,
+        "free": scheduler.max_total_num_tokens - used_tokens - left_tokens * _new_token_ratio(scheduler),
     }
     os.write(_file(os.getpid()), json.dumps(state).encode() + b"\n")
 
