@@ -4,7 +4,7 @@
     python benchmark/shadow_scale.py [--against COMMIT] [--only-promotion]
 
 The exporter, store and promoter are real. Times are this machine's CPU time, without any CUDA launch. A second table
-has models that need checkpoints, on H200s; it needs SGLang 1.0, as does a third with slower links. A fourth has the
+has models that need checkpoints, on H200s, and a third the same with slower links. A fourth has the
 time that a restarted rank takes to promote a full pool, beside plain copies of the same bytes.
 """
 
@@ -157,7 +157,6 @@ def main() -> None:
         return
     import report  # needs this version of the package, which the run with --json may not have
     from kevlar_testing.real_geometry import LINK_BYTES_PER_S
-    from kevlar_testing.release_lines import IS_0_5
 
     columns: dict[str, dict[str, str]] = {}
     hybrids: list[dict[str, str]] = []
@@ -171,8 +170,8 @@ def main() -> None:
         if not args.only_promotion:
             columns["this version"] = measure(args.steps)
             pods |= measure_pods(args.steps)
-            hybrids += [] if IS_0_5 else measure_checkpoints(args.steps)
-            links += [] if IS_0_5 else measure_links(args.steps)
+            hybrids += measure_checkpoints(args.steps)
+            links += measure_links(args.steps)
         pools |= measure_promotion(args.quick)
 
     def print_columns(title: str, table: dict[str, dict[str, str]]) -> None:

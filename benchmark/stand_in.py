@@ -36,7 +36,6 @@ class Engine:
     def __init__(self, requests: Any, send: Any) -> None:
         """``requests``: a ZMQ socket. ``send`` is called with each batch of outputs, and with answers."""
         from sglang.srt.managers import io_struct
-        from sglang.srt.observability.req_time_stats import SchedulerReqTimeStats
 
         from sglang_kevlar.upstream.adapter import outputs_api
 
@@ -44,7 +43,6 @@ class Engine:
         self._requests, self._send = requests, send
         #: by wire id: the request, how many tokens it has, and how many of them were sent by this group
         self._running: dict[str, list[Any]] = {}
-        self._times = SchedulerReqTimeStats()
         self._due = time.monotonic()
         unused = ("input_", "output_token", "output_top", "output_hidden", "placeholder", "routed_", "indexer_")
         self._unused = {name: None for name in io_struct.BatchStrOutput.__struct_fields__ if name.startswith(unused)}
@@ -112,8 +110,6 @@ class Engine:
             **self._outputs.usage_fields([(len(self._running[row[0]][0].input_ids), 0, 0) for row in rows]),
             **self._unused,
         )
-        if "time_stats" in batch.__struct_fields__:  # SGLang 0.5 sends timings with every output
-            batch.time_stats = self._io.wrap_as_pickle([self._times] * count)
         for row in rows:
             if row[3] is not None:
                 del self._running[row[0]]

@@ -7,6 +7,9 @@
 set -eu
 
 sources=$1
+PYTHONPATH="$sources/python${PYTHONPATH:+:$PYTHONPATH}" python3 -B -c 'from sglang_kevlar.upstream.releases import DEFAULT, is_too_old, release
+if is_too_old():
+    raise SystemExit(f"error: SGLang {release()} is too old; upgrade it: build with --build-arg UPSTREAM={DEFAULT}")'
 # Ubuntu's and Debian's own Python otherwise refuse to be installed into; a container has only one use for it.
 export PIP_BREAK_SYSTEM_PACKAGES=1 PIP_ROOT_USER_ACTION=ignore
 

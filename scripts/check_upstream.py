@@ -4,7 +4,7 @@
     scripts/check_upstream.py 1.0.2               download that wheel (without its dependencies) and check it
     scripts/check_upstream.py --wheel FILE        check this wheel
     scripts/check_upstream.py --installed         check the installed SGLang
-    ... --base 0.5.21                             compare with the declarations of another supported version
+    ... --base 1.0.1                              compare with the declarations of another supported version
     ... --markdown FILE                           also write the report as Markdown
 
 Only reads source files, and does not import SGLang. The exit status is 1 if anything changed, or is new and unlisted.

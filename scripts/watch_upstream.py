@@ -2,7 +2,7 @@
 """Check the SGLang releases that are newer than the supported ones, and write a report for each. For a scheduled job.
 
     .venv/bin/python scripts/watch_upstream.py [--reports DIR]    write DIR/VERSION.md; default: build/upstream
-    ... --base 0.5.21                                             compare the releases after this one with it
+    ... --base 1.0.1                                              compare the releases after this one with it
 
 Releases come from pip's configured package index (pip.conf, PIP_INDEX_URL, PIP_FIND_LINKS, proxies).
 Exit status: 0 if there is no newer release or nothing changed, 1 if something changed, 2 if the index or a release

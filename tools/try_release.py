@@ -41,6 +41,14 @@ BUILT_IN = ROOT / "python/sglang_kevlar/demo/model"
 REQUESTS, TOKENS = 8, 200
 #: seconds for a large model to load, and for an answer
 START_TIMEOUT_S, RESPONSE_TIMEOUT_S = 1800, 300
+#: How the CPU pins differ for releases that only the router serves. Other releases get the default's pins.
+OLD_WORKER_PINS = {
+    "0.5.23": ["orjson==3.13.0", "pillow==13.0.0", "xgrammar==0.2.7"],
+    "0.5.21": [
+        *("orjson==3.13.0", "pillow==13.0.0", "xgrammar==0.2.7"),
+        *("compressed-tensors==0.17.0", "tokenizers==0.22.2", "transformers==5.12.1"),
+    ],
+}
 
 
 class TrialError(Exception):
@@ -57,8 +65,9 @@ def install(version: str, folder: Path) -> str:
     if host.device() == "cpu":
         known = version if version in pins.versions() else pins.default_version()
         cpu = pins.cpu_pins(known)
-        alone = [f"sglang=={version}" if pin.startswith("sglang==") else pin for pin in cpu.alone]
-        steps = [cpu.with_dependencies, ["--no-deps", *alone]]
+        own = [f"sglang=={version}", *OLD_WORKER_PINS.get(version, ())]
+        alone = [pin for pin in cpu.alone if not pin.startswith("sglang==")]
+        steps = [cpu.with_dependencies, ["--no-deps", *alone], ["--no-deps", *own]]
     for packages in [*steps, ["--no-deps", str(ROOT)]]:  # ours has the code for a CPU
         if subprocess.run([*pip, *packages]).returncode:
             raise TrialError(f"pip could not install SGLang {version}; its message is above")

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from sglang_kevlar.config import cli, command_help, flag_errors
 from sglang_kevlar.runtime import engine_required
 from sglang_kevlar.runtime.launcher import signals
-from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
 
 def launch_flags(argv: Sequence[str]) -> list[str]:
@@ -40,11 +39,9 @@ def _with_cookbook(flags: list[str]) -> list[str]:
     """A model without flags gets the flags of SGLang's cookbook for the GPUs at hand, as with ``sglang serve``."""
     if engine_required.problem():
         return flags
-    try:
-        from sglang_kevlar.upstream.adapter import flags_api
-    except UpstreamMismatchError:  # the launcher reports the details
-        return flags
-    if (command := flags_api.cookbook_command(flags[1])) is None:
+    from sglang_kevlar.upstream.adapter import cookbook
+
+    if (command := cookbook.command_for(flags[1])) is None:
         return flags
     arguments, variables = command
     for name, value in variables.items():

@@ -23,7 +23,6 @@ import pytest
 
 from kevlar_testing.fakes.router_process import client, router_process
 from kevlar_testing.ports import free_port
-from kevlar_testing.release_lines import only_on
 from kevlar_testing.scripted import downloads
 from kevlar_testing.scripted.families import FAMILIES
 from kevlar_testing.scripted.model import CUE
@@ -32,7 +31,6 @@ from kevlar_testing.scripted.servers import ScriptedServers
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
-    only_on("v1_0", "the scripted server replaces parts of SGLang 1.0"),
     pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("npm"), reason="needs root and npm"),
 ]
 

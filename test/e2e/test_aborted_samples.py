@@ -17,10 +17,9 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.e2e.worker_pool import WorkerPool
 from kevlar_testing.processes import command_line
-from kevlar_testing.release_lines import only_on
 from kevlar_testing.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), only_on("v1_0", "older workers report no readiness")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 Json = dict[str, Any]
 

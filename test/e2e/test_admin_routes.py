@@ -18,17 +18,13 @@ from kevlar_testing.e2e import route_lists
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.fakes import relay_world
 from kevlar_testing.ports import free_port
-from kevlar_testing.release_lines import only_on
 from sglang_kevlar.ctl.__main__ import main as ctl
 from sglang_kevlar.observability.metrics import PrometheusMetrics
 from sglang_kevlar.router.relay.standalone import app as relay_app
 from sglang_kevlar.runtime import launch_secret
 from sglang_kevlar.upstream import state
 
-pytestmark = [
-    pytest.mark.gate,
-    only_on("v1_0", "SGLang 0.5 has no table of auth levels, and none of the refused routes"),
-]
+pytestmark = pytest.mark.gate
 
 REFUSED = {path: listed.reason for path, listed in state.table("1.0.1")["routes"].items() if listed.reason}
 CLIENT_KEY, ADMIN_KEY = "the-client-key", "the-admin-key"

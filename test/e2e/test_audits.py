@@ -33,7 +33,6 @@ from kevlar_testing.e2e.marks import check_each_api_has_the_mark, marks_of_a_bac
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import tokens, wait_linked
 from kevlar_testing.plugins import lockstep
-from kevlar_testing.release_lines import IS_0_5
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.chaos.protocol import CorruptKVCommand, CorruptWeightsCommand
 from sglang_kevlar.integrity.candidates import CACHED_PROBE_TOKENS
@@ -112,7 +111,7 @@ def test_a_long_context_is_recomputed_in_pieces_that_build_on_each_other(models:
 def two_groups(models: Path, tmp_path_factory):
     flags = ["--allow-chaos", "--enable-metrics", "--log-requests", "--chunked-prefill-size", "128"]
     flags += ["--enable-lora", "--lora-paths", f"adapter={models / 'lora'}", "--max-lora-rank", "16"]
-    flags += [] if IS_0_5 else ["--enable-response-store"]
+    flags += ["--enable-response-store"]
     with Server(models / "llama-f32", tmp_path_factory.mktemp("audits") / "log", *flags) as server:
         yield server
 

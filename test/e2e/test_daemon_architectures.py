@@ -17,10 +17,9 @@ from kevlar_testing.e2e.cases import Answer
 from kevlar_testing.e2e.logprobs import largest_difference, scored
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.weight_daemons import daemons_of
-from kevlar_testing.release_lines import only_on
 from sglang_kevlar.weights.daemons.support import EQUAL_ARCHITECTURES
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), only_on("v1_0", "a launch starts daemons from SGLang 1.0 on")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 FLAGS = ("--max-total-tokens", "2000", "--next-epoch", "off", "--shadow-memory", "0", "--audit-share", "0")
 FIELDS = KNOWN | {"llama": {}, "qwen3_moe": {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64}}

@@ -17,7 +17,6 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import PERSISTENT, run_through_a_kill
 from kevlar_testing.e2e.streams import start_on
 from kevlar_testing.e2e.token_requests import flush, run_all
-from kevlar_testing.release_lines import needs_checkpoints
 from sglang_kevlar.config.plan import Paths
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(600)]
@@ -61,14 +60,12 @@ def check_failover_by_recomputation(server: Server) -> None:
     assert "kv_identity" not in server.get("/server_info").json()
 
 
-@needs_checkpoints
 def test_replicas_that_differ_in_a_variable_give_the_same_tokens_after_a_failover(models: Path, tmp_path: Path) -> None:
     with differing_replicas(models, tmp_path) as server:
         check_failover_by_recomputation(server)
 
 
 @pytest.mark.slow
-@needs_checkpoints
 def test_a_prefill_and_a_decode_replica_that_differ_both_serve_whole_requests(models: Path, tmp_path: Path) -> None:
     with differing_replicas(models, tmp_path, "--prefill-groups", "1") as server:
         check_failover_by_recomputation(server)

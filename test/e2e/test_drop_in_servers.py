@@ -17,7 +17,6 @@ import pytest
 
 from kevlar_testing.paths import REPOSITORY
 from kevlar_testing.ports import free_port
-from kevlar_testing.release_lines import IS_0_5
 from kevlar_testing.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -69,7 +68,7 @@ def test_sglangs_command_gets_one_replica_and_clients_get_no_new_rights(models: 
         for path in (*ours, "/pull_weights", "/post_process_weights"):
             assert client.post(path.replace("{", "").replace("}", "")).status_code == 403, path
         assert client.post("/flush_cache").status_code == 200, "as with SGLang"
-        assert client.post("/continue_generation", json={}).status_code == (200 if IS_0_5 else 403)
+        assert client.post("/continue_generation", json={}).status_code == 403
     assert "without failover" not in (tmp_path / "log").read_text()
 
 

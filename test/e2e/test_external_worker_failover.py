@@ -16,7 +16,7 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.ports import free_port
-from kevlar_testing.release_lines import IS_0_5, IS_BEFORE_1_0_2
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2
 from kevlar_testing.waiting import eventually
 
 pytestmark = pytest.mark.gate
@@ -29,7 +29,7 @@ ADMIN = {"Authorization": "Bearer k"}
 def servers(models: Path, tmp_path_factory: pytest.TempPathFactory):
     logs = tmp_path_factory.mktemp("plain")
     lora = ("--lora-paths", f"adapter={models / 'lora'}")
-    key = () if IS_0_5 else ("--admin-api-key", "k")  # without which SGLang 1.0 changes no weights
+    key = ("--admin-api-key", "k")  # without which SGLang 1.0 changes no weights
     started = [SglangWorker(models / "llama-f32", free_port(), logs / f"{i}", *FLAGS, *lora, *key) for i in range(2)]
     try:
         for server in started:
@@ -135,7 +135,7 @@ def test_a_worker_shuts_down_gracefully_under_load(servers: list[SglangWorker], 
 @pytest.mark.timeout(300)
 def test_the_probe_after_a_weight_update_does_not_hold_up_a_shutdown(models: Path, tmp_path: Path) -> None:
     """The scheduler is slow, so a request for ``/server_info`` would still wait when SGLang stops reading replies."""
-    key = () if IS_0_5 else ("--admin-api-key", "k")
+    key = ("--admin-api-key", "k")
     worker = SglangWorker(models / "llama-f32", free_port(), tmp_path / "worker", *key)
 
     def wait_for_log(line: str) -> None:

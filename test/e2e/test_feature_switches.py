@@ -13,7 +13,6 @@ from kevlar_testing.e2e.server import ON_GPU, Server
 from kevlar_testing.e2e.streams import Streams, start_on
 from kevlar_testing.e2e.token_requests import assert_same, request, run_all, tokens, wait_linked
 from kevlar_testing.gpu_simulated import compiled
-from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.core.feature_switches import SAFE_MODE_CRASHES, SELF_CHECKED, SWITCHABLE
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
@@ -139,7 +138,7 @@ def test_a_probe_that_crashes_beside_a_client_takes_the_blame_when_the_search_ru
         assert (answer.error, len(answer.token_ids[0]), answer.redirects) == ("", 1000, 1)
         assert epochs(server) == [2] and causes(server, 0) == {"known-answer-audit": "crash"}
         assert "(identified in" not in server.log.read_text()
-        assert server.status()["failovers"][-1]["recovery"]["method"] == ("new_processes" if IS_0_5 else "reset")
+        assert server.status()["failovers"][-1]["recovery"]["method"] == "reset"
 
 
 @pytest.mark.feature_kill("switches")

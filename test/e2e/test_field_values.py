@@ -19,7 +19,6 @@ from kevlar_testing.e2e.field_values import CHAT, FieldValue, every_field, sampl
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.trace_collector import Collector
 from kevlar_testing.plugins.tiers import SEED
-from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -61,7 +60,7 @@ GREEDY = {"temperature": 0, "max_new_tokens": 2}
 #: Requests with no possible token, or whose stop condition takes minutes to check, each with the cause in its error.
 IMPOSSIBLE: list[tuple[str, dict[str, Any]]] = [
     # The xgrammar of SGLang 1.0 does not compile this schema.
-    ("grammar (json_schema)" if IS_0_5 else "json grammar", {"json_schema": '{"$ref": "#"}', "top_p": 0.9}),
+    ("json grammar", {"json_schema": '{"$ref": "#"}', "top_p": 0.9}),
     ("grammar (ebnf)", {"ebnf": "root ::= root"}),
     ("grammar (ebnf)", {"ebnf": 'root ::= "a" rest\nrest ::= rest', "temperature": 0}),
     ("logit_bias", {"regex": "a", "logit_bias": {str(token): -1e39 for token in range(VOCABULARY)}}),
@@ -124,7 +123,7 @@ def test_a_request_with_no_possible_token_does_not_affect_other_requests(server:
         for answer in clients.map(ask, COMPLETE * 2):
             assert answer.status_code == 200, answer.text
             assert answer.json()["text"] == "a" and answer.json()["meta_info"]["finish_reason"]["type"] == "stop"
-        certain = ask({"logit_bias": {"71": 1e39 if IS_0_5 else 1e30}, "max_new_tokens": 3}).json()  # the largest
+        certain = ask({"logit_bias": {"71": 1e30}, "max_new_tokens": 3}).json()  # the largest
         assert certain["output_ids"] == [71] * 3
         for (cause, _), answer in zip(IMPOSSIBLE, clients.map(ask, [params for _, params in IMPOSSIBLE]), strict=True):
             assert answer.status_code == 400 and cause in answer.text, answer.text

@@ -21,7 +21,6 @@ from kevlar_testing.e2e.token_requests import (
     tokens,
     wait_linked,
 )
-from kevlar_testing.release_lines import needs_checkpoints
 
 pytestmark = pytest.mark.gate
 
@@ -81,7 +80,7 @@ def test_a_lone_replica_gets_the_kv_of_its_full_pool_back_and_that_of_retracted_
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "flags"),
-    [("llama-f32", ""), ("mla-f32", "--tp-size 2"), pytest.param("qwen3.5-f32", "", marks=needs_checkpoints)],
+    [("llama-f32", ""), ("mla-f32", "--tp-size 2"), ("qwen3.5-f32", "")],
 )
 def test_streams_that_wait_for_a_full_replica_get_their_kv_when_they_start(models, tmp_path, model, flags) -> None:
     cases = [request(tokens(800, seed), 150) for seed in range(4)]  # a pool holds two

@@ -15,7 +15,6 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from kevlar_testing.e2e.server import Server
-from kevlar_testing.release_lines import only_on
 from sglang_cpu import torchvision_shim
 
 pytestmark = pytest.mark.gate
@@ -147,14 +146,6 @@ def test_a_refused_turn_changes_nothing_in_a_streaming_session(server: Server) -
         assert refused.status_code == 400, refused.text
     answers.append(session.turn().json()["output_ids"])
     assert answers == expected
-
-
-@only_on("v0_5", "later releases refuse `replace`")
-def test_a_session_can_be_restarted(server: Server) -> None:
-    session = Session(server, streaming=False)
-    first = session.turn().json()
-    session.turn(rid=first["meta_info"]["id"])
-    assert session.turn(replace=True).json()["output_ids"] == first["output_ids"]
 
 
 def test_a_session_can_continue_without_new_text(server: Server) -> None:

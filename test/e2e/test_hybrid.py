@@ -18,7 +18,6 @@ from kevlar_testing.e2e.token_requests import (
     max_recomputed,
     wait_linked,
 )
-from kevlar_testing.release_lines import IS_0_5, needs_checkpoints
 
 pytestmark = pytest.mark.gate
 
@@ -74,11 +73,8 @@ def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path])
 def test_migrated_requests_reuse_their_recurrent_state(models: Path, tmp_path: Path, family: str) -> None:
     """The server is started with no model-specific flag."""
     with Server(models / f"{family}-f32", tmp_path / "log") as server:
-        if IS_0_5:  # states are not replicated there
-            check_moved(server, None)
-        else:
-            wait_linked(server)
-            check_moved(server, max_recomputed(server))
+        wait_linked(server)
+        check_moved(server, max_recomputed(server))
 
 
 @pytest.mark.slow
@@ -91,7 +87,6 @@ def test_states_that_cannot_be_replicated_are_recomputed(models: Path, tmp_path:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@needs_checkpoints
 @pytest.mark.parametrize("flags", [(), ("--page-size", "16"), ("--tp-size", "2"), PERSISTENT])
 def test_a_restarted_rank_reuses_recurrent_states(models: Path, tmp_path: Path, flags: tuple[str, ...]) -> None:
     """They come from the store, also if the operator asks for a persistent pool."""

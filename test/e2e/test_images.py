@@ -28,7 +28,6 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import BEFORE, start_on, through_a_kill
 from kevlar_testing.e2e.token_requests import RECOMPUTED
 from kevlar_testing.processes import memfds
-from kevlar_testing.release_lines import IS_0_5
 from kevlar_testing.waiting import eventually, gone
 
 pytestmark = pytest.mark.gate
@@ -37,7 +36,7 @@ PYTHONPATH = os.environ.get("PYTHONPATH", "")
 #: Its features take 21.5 MiB, and its prefill takes long enough for a kill to land in it.
 LARGE = (1120, 840)
 FLAGS = ("--media-memory", "22", "--chunked-prefill-size", "64")
-FLAGS += () if IS_0_5 else ("--allow-private-media-hosts",)  # for the tests' own file server
+FLAGS += ("--allow-private-media-hosts",)  # for the tests' own file server
 
 
 def kept(server: Server) -> list[str]:

@@ -11,8 +11,6 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import HOST_TIER
 from kevlar_testing.e2e.streams import start_on
 from kevlar_testing.e2e.token_requests import CHECKS, RECOMPUTED, request, tokens
-from kevlar_testing.plugins.tiers import NOT_APPLICABLE
-from kevlar_testing.release_lines import IS_0_5
 
 pytestmark = pytest.mark.gate
 
@@ -45,7 +43,6 @@ def test_kv_follows_in_every_layout(models: Path, tmp_path: Path, model: str, fl
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}the flag came with SGLang 1.0")
 def test_a_response_that_resumes_with_an_approximate_prefill_is_marked(models: Path, tmp_path: Path) -> None:
     with Server(models / "llama-f32", tmp_path / "log", "--enable-decoder-swa-bounded-replay") as server:
         streams = start_on(server, 0, [request(tokens(300, 1), 120)])

@@ -18,7 +18,6 @@ from kevlar_testing.e2e.imposed_limits import ImposedLimits
 from kevlar_testing.e2e.recommended_kills import DEPLOYMENTS
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import flush, tokens
-from kevlar_testing.release_lines import only_on
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -165,7 +164,6 @@ def test_a_picture_is_split_only_if_the_model_is_known_to_read_it_causally(model
         assert bed.limits.prefills == whole
 
 
-@only_on("v1_0", "the stand-ins are those of SGLang 1.0")
 @pytest.mark.parametrize("name", ["qwen3.5-dspark", "gigachat-dflash"])
 def test_with_block_drafts_a_request_takes_each_free_place_of_a_small_limit(models: Path, tmp_path: Path, name) -> None:
     deployment, vision_model = DEPLOYMENTS[name], models / "qwen3.5-vision-f32"

@@ -30,7 +30,6 @@ from kevlar_testing.e2e.token_requests import (
     update,
     wait_linked,
 )
-from kevlar_testing.release_lines import needs_checkpoints
 from kevlar_testing.waiting import eventually
 
 pytestmark = pytest.mark.gate
@@ -64,11 +63,11 @@ def through_two_kills(server: Server, cases: list[Case], kill_rank) -> list[Answ
     ("model", "flags"),
     [
         ("llama-f32", ""),
-        pytest.param("qwen3.5-f32", "", marks=[slow, needs_checkpoints]),
-        pytest.param("gpt-oss-f32", "", marks=needs_checkpoints),
+        pytest.param("qwen3.5-f32", "", marks=slow),
+        ("gpt-oss-f32", ""),
         pytest.param("llama-f32", "--tp-size 2", marks=slow),
-        pytest.param("qwen3.5-f32", "--tp-size 2", marks=[slow, needs_checkpoints]),
-        pytest.param("gpt-oss-f32", "--tp-size 2", marks=[slow, needs_checkpoints]),
+        pytest.param("qwen3.5-f32", "--tp-size 2", marks=slow),
+        pytest.param("gpt-oss-f32", "--tp-size 2", marks=slow),
         pytest.param("mla-f32", "--tp-size 2", marks=slow),
         pytest.param("mla-moe-f32", "--tp-size 2 --attn-dp-size 2", marks=slow),
         pytest.param("llama-f32", "--pp-size 2", marks=slow),

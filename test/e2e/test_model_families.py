@@ -18,7 +18,6 @@ import pytest
 
 from kevlar_testing.e2e.cut_streams import cut_and_resume
 from kevlar_testing.e2e.sdk_readers import read_with_sdk
-from kevlar_testing.release_lines import only_on
 from kevlar_testing.scripted import conversations
 from kevlar_testing.scripted.conversations import APIS, CHAT, MESSAGES, RESPONSES, message_of
 from kevlar_testing.scripted.cuts import Cuts, Tally
@@ -27,11 +26,7 @@ from kevlar_testing.scripted.servers import ScriptedServer, ScriptedServers
 from sglang_kevlar.router.relay import prompt_estimate
 from sglang_kevlar.router.relay.resume.coverage import coverage
 
-pytestmark = [
-    pytest.mark.gate,
-    only_on("v1_0", "the scripted server replaces parts of SGLang 1.0"),
-    pytest.mark.timeout(900),
-]
+pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
 #: the markers of one are plain, and those of the other are channels that no template shows
 DEFAULT_TIER = ("qwen3", "gpt-oss")

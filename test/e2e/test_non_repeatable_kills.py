@@ -24,7 +24,6 @@ from kevlar_testing.conformance.client import Answer
 from kevlar_testing.conformance.features import Feature
 from kevlar_testing.e2e.worker_pool import Hit, WorkerPool
 from kevlar_testing.plugins.tiers import short_and_soak
-from kevlar_testing.release_lines import only_on
 from sglang_cpu import non_repeatable
 
 TEXT, SCHEMA, TOOL_CALL = "text", "schema", "forced tool call"
@@ -73,7 +72,6 @@ def _is_due(events: int, answers: Sequence[Answer]) -> bool:
     return all(answer.events >= events for answer in answers)
 
 
-@only_on("v1_0", "older releases have no grammar for forced calls")
 @pytest.mark.parametrize("mode", ["relay", "token"])
 @pytest.mark.parametrize("kills", short_and_soak("KEVLAR_DEATHS", short=1, soak=20, timeout_each_s=300))
 def test_sampled_chats_finish_valid_through_kills(tmp_path: Path, kills: int, mode: str) -> None:

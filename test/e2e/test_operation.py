@@ -27,7 +27,6 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import request, tokens
 from kevlar_testing.ports import free_port
-from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.ctl.__main__ import main as run_ctl
 
 pytestmark = pytest.mark.gate
@@ -275,7 +274,6 @@ def test_bad_requests_during_a_failover_do_not_affect_accepted_ones(server: Serv
     server.wait_idle()
     failovers = len(server.status()["failovers"])
     expected = CASE.run(server.url)
-    fatal = "top_k" if IS_0_5 else "regex"  # later releases clamp top_k
     streams = Streams(server, [CASE] * 4)
     streams.wait(1)
     server.kill(server.serving_group())
@@ -285,8 +283,8 @@ def test_bad_requests_during_a_failover_do_not_affect_accepted_ones(server: Serv
         post(server, "/generate", sampling_params={}),
         # Each of these would crash every scheduler that it reaches, or the frontend.
         post(server, "/generate", text=PROMPT, sampling_params={"regex": 5}),
-        post(server, "/generate", text=PROMPT, sampling_params={fatal: 2**40}, stream=True),
-        post(server, "/generate", text=[PROMPT, PROMPT], sampling_params={fatal: 10**30}),
+        post(server, "/generate", text=PROMPT, sampling_params={"regex": 2**40}, stream=True),
+        post(server, "/generate", text=[PROMPT, PROMPT], sampling_params={"regex": 10**30}),
         post(server, "/generate", text=PROMPT, sampling_params={"max_new_tokens": 5.5, "n": 2}),
         post(server, "/generate", text=PROMPT, rid="HEALTH_CHECK_mine"),
         post(server, "/v1/completions", model="m", prompt=PROMPT, max_tokens="many"),

@@ -20,7 +20,6 @@ from kevlar_testing.e2e.server import START_TIMEOUT, Server
 from kevlar_testing.e2e.single_group import kill
 from kevlar_testing.e2e.token_requests import request, tokens, update
 from kevlar_testing.model_edits import edit_json, fine_tune, swap_tokens
-from kevlar_testing.release_lines import IS_0_5
 from kevlar_testing.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -92,8 +91,7 @@ def wait_for_recovery(server: Server, method: str) -> None:
 def reset(server: Server, faults: RaisedFaults) -> None:
     faults.plant(IN_SAMPLER)
     assert request(tokens(200, 1), NEW_TOKENS).run(server.url).redirects == 1
-    if not IS_0_5:  # which restarts the processes
-        wait_for_recovery(server, "reset")
+    wait_for_recovery(server, "reset")
 
 
 def restart_frontend(server: Server) -> None:
@@ -138,9 +136,8 @@ def test_a_link_moves_to_another_vocabulary(model: Path, faults: RaisedFaults, t
     with Server(model, tmp_path / "log", *FLAGS, *NO_STANDBY, groups=1, env=faults.environment) as server:
         expected = chat(server)
         release_another_vocabulary(model)
-        if not IS_0_5:
-            reset(server, faults)
-            assert chat(server) == expected
+        reset(server, faults)
+        assert chat(server) == expected
         server.kill(0)
         server.wait(lambda status: REFUSAL in str(status["groups"][0]), "the refusal")
         assert server.get("/ready").status_code == 503

@@ -12,7 +12,6 @@ from kevlar_testing.e2e.handoffs import LONG, TRANSFER, check_handed_over, kill_
 from kevlar_testing.e2e.images import about, png
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import CHECKS, flush, request, run_all, tokens, wait_linked
-from kevlar_testing.release_lines import needs_checkpoints
 from sglang_kevlar.kv import transport
 
 pytestmark = pytest.mark.gate
@@ -70,8 +69,8 @@ def test_responses_are_handed_off_and_survive_a_crash_of_either_group(models: Pa
 @pytest.mark.parametrize(
     ("model", "recomputed", "flags"),
     [
-        pytest.param("qwen3-next-f32", 256, (), marks=[slow, needs_checkpoints]),
-        pytest.param("mellum-f32", 256, (), marks=[slow, needs_checkpoints]),
+        pytest.param("qwen3-next-f32", 256, (), marks=slow),
+        pytest.param("mellum-f32", 256, (), marks=slow),
         pytest.param("mla-f32", 64, ("--tp-size", "2", "--page-size", "16"), marks=slow),
         pytest.param("mla-moe-f32", 32, ("--tp-size", "2", "--attn-dp-size", "2"), marks=slow),
         pytest.param("llama-f32", 32, ("--pp-size", "2"), marks=slow),

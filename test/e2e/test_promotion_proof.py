@@ -11,7 +11,6 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.speculation import command_line
 from kevlar_testing.e2e.streams import start_on
 from kevlar_testing.e2e.token_requests import CHECKS, request, tokens, wait_linked
-from kevlar_testing.release_lines import needs_checkpoints
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
@@ -73,7 +72,6 @@ def test_each_kind_of_state_outside_the_pool_is_caught(serve):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["gpt-oss-f32", "qwen3.5-f32"])
-@needs_checkpoints
 def test_a_promotion_that_does_nothing_and_state_beside_checkpoints_are_caught(serve, model):
     with serve(model, ["no_promotion", "slot"]) as server:
         not_promoted, planted = verdicts(server)
@@ -152,21 +150,19 @@ def slow(model: str, flags: str = ""):
         slow("mla-f32", "--tp-size 2 --max-queued-requests 2"),
     ],
 )
-@needs_checkpoints
 def test_the_check_is_conclusive_for_a_healthy_model(serve, model, flags):
     with serve(model, ["untested"] * 2, *flags.split()) as server:
         assert_conclusive(server)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", ["llama-f32", pytest.param("gpt-oss-f32", marks=needs_checkpoints)])
+@pytest.mark.parametrize("model", ["llama-f32", "gpt-oss-f32"])
 def test_the_check_is_conclusive_with_eagle(serve, models, model):
     with serve(model, ["untested"] * 2, *command_line(models, "EAGLE")) as server:
         assert_conclusive(server)
 
 
 @pytest.mark.slow
-@needs_checkpoints
 def test_the_check_is_conclusive_with_mtp_and_recurrent_states(models, tmp_path):
     model = hybrid_drafts.with_mtp_layer(models / "qwen3.5-f32", tmp_path / "model")
     flags = (*FLAGS, *command_line(models, "NEXTN"), "--mamba-radix-cache-strategy", "extra_buffer")

@@ -20,11 +20,10 @@ from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.e2e.worker_pool import WorkerPool
 from kevlar_testing.ports import free_port
 from kevlar_testing.processes import command_line
-from kevlar_testing.release_lines import only_on
 from kevlar_testing.waiting import eventually
 from sglang_cpu import torchvision_shim
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), only_on("v1_0", "older workers report no readiness")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 ADMIN = {"Authorization": "Bearer k"}
 TOKENS = 600

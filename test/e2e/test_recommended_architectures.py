@@ -9,10 +9,9 @@ import pytest
 
 from kevlar_testing.e2e.logprobs import LOGPROB_TOLERANCE, largest_difference
 from kevlar_testing.e2e.recommended_kills import DEPLOYMENTS, serving
-from kevlar_testing.release_lines import only_on
 from sglang_kevlar import recommended
 
-pytestmark = [pytest.mark.gate, pytest.mark.timeout(1200), only_on("v1_0", "the stand-ins are those of SGLang 1.0")]
+pytestmark = [pytest.mark.gate, pytest.mark.timeout(1200)]
 
 IN_THE_GATE = {("deepseek-v4-dspark", 2)}
 ONE_FOR_EACH_POOL = ("hy4", "deepseek-v4-dspark", "ernie-dspark", "qwen-flash-next-nextn", "minimax")

@@ -23,7 +23,6 @@ from kevlar_testing.conformance.client import Answer, Choice
 from kevlar_testing.conformance.features import Feature
 from kevlar_testing.e2e.worker_pool import PARSERS, Hit, WorkerPool, redirected
 from kevlar_testing.plugins.tiers import short_and_soak
-from kevlar_testing.release_lines import only_on
 
 TEXT, TOOL_CALL, SCHEMA, HELD = "text or reasoning", "tool call", "schema", "held tool call"
 #: the share of the streams that has to finish, by where they were hit
@@ -110,7 +109,6 @@ def _is_due(events: int, answers: Sequence[Answer]) -> bool:
     return all(answer.events for answer in answers) and all(one.events >= events for one in answers[:STREAMED_CHATS])
 
 
-@only_on("v1_0", "SGLang 0.5 obeys seeds only with deterministic inference")
 @pytest.mark.parametrize("kills", short_and_soak("KEVLAR_DEATHS", short=3, soak=SAMPLE_KILLS, timeout_each_s=60))
 def test_sampled_chats_in_bf16_finish_through_kills(models: Path, tmp_path: Path, kills: int) -> None:
     flags = (*PARSERS, "--constrained-json-disable-any-whitespace")

@@ -13,7 +13,6 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import start_on
 from kevlar_testing.e2e.token_requests import run_all, tokens, wait_linked
 from kevlar_testing.processes import store_bytes
-from kevlar_testing.release_lines import needs_checkpoints
 from kevlar_testing.waiting import eventually
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(600)]
@@ -38,8 +37,8 @@ def stored_bytes(server: Server) -> int:
     ("model", "groups", "flags"),
     [
         ("llama-f32", 1, ("--keep-kv", "on")),
-        pytest.param("qwen3.5-f32", 2, (), marks=[pytest.mark.slow, needs_checkpoints]),
-        pytest.param("gpt-oss-f32", 2, (), marks=[pytest.mark.slow, needs_checkpoints]),
+        pytest.param("qwen3.5-f32", 2, (), marks=pytest.mark.slow),
+        pytest.param("gpt-oss-f32", 2, (), marks=pytest.mark.slow),
     ],
 )
 def test_a_release_empties_the_stores_and_requests_are_replicated_after_it(

@@ -43,15 +43,10 @@ from kevlar_testing.e2e.token_requests import (
     tokens,
 )
 from kevlar_testing.gpu_simulated import compiled
-from kevlar_testing.release_lines import IS_0_5, NOT_APPLICABLE
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.ctl.tables import format_failovers
 
-pytestmark = [
-    pytest.mark.gate,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}a reset needs SGLang 1.0"),
-]
+pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 slow = pytest.mark.slow
 
 

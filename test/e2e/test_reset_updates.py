@@ -25,13 +25,8 @@ from kevlar_testing.e2e.resets import FLAGS, MARKED, NO_AUDITS, TP_2, last_recov
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import RECOMPUTED, assert_same, request, tokens, update
-from kevlar_testing.release_lines import IS_0_5, NOT_APPLICABLE
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}a reset needs SGLang 1.0"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.fixture

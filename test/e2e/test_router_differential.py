@@ -17,7 +17,6 @@ import differential
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.sglang_worker import SglangWorker
 from kevlar_testing.ports import free_port
-from kevlar_testing.release_lines import only_on
 from kevlar_testing.waiting import eventually
 
 pytestmark = pytest.mark.gate
@@ -87,7 +86,6 @@ def test_relayed_responses_equal_those_of_the_worker(tricky, tmp_path: Path, eve
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@only_on("v1_0", "SGLang 0.5 has no Rust server")
 def test_relayed_responses_equal_those_of_the_rust_server(models: Path, tmp_path: Path) -> None:
     with routed(models, tmp_path, *PARSERS, env={"SGLANG_RUST_SERVER": "1"}, mode="relay") as (worker, router):
         assert httpx.get(f"{worker.url}/openapi.json").status_code == 404, "the Python server has started"

@@ -12,7 +12,6 @@ from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.raised_faults import IN_RESULT, NEW_TOKENS, RaisedFaults
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import CHECKS, request, tokens
-from kevlar_testing.release_lines import only_on
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -48,7 +47,6 @@ def assert_all_differ(found: list[Sample]) -> None:
     assert len(set(found)) == len(found)
 
 
-@only_on("v1_0", "a reset needs SGLang 1.0")
 @pytest.mark.parametrize("flags", [(), ("--tp-size", "2")], ids=["TP 1", "TP 2"])
 def test_samples_do_not_repeat_after_resets_and_restarts(models: Path, tmp_path: Path, flags: tuple[str, ...]) -> None:
     faults = RaisedFaults(tmp_path / "faults", has_probation=False)

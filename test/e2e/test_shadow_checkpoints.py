@@ -24,11 +24,10 @@ from kevlar_testing.e2e.single_group import kill
 from kevlar_testing.e2e.streams import Streams, start_on
 from kevlar_testing.e2e.token_requests import CHECKS, RECOMPUTED, flush, request, run_all, tokens, update, wait_linked
 from kevlar_testing.plugins.tiers import SEED
-from kevlar_testing.release_lines import needs_checkpoints
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config import keys
 
-pytestmark = [pytest.mark.gate, pytest.mark.timeout(900), needs_checkpoints]
+pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
 
 @contextmanager

@@ -12,11 +12,10 @@ from kevlar_testing.e2e.logprobs import LOGPROB_TOLERANCE, largest_difference, s
 from kevlar_testing.e2e.pods import KevlarPod, running_siblings, wait_for_kv_holder, wait_for_siblings
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.token_requests import CHECKS, flush, request, tokens
-from kevlar_testing.release_lines import needs_checkpoints
 from sglang_kevlar.config import keys
 from sglang_kevlar.kv.replication.protocol import PUBLISH_INTERVAL_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), needs_checkpoints]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 POOL_TOKENS, HISTORY_TOKENS = 4096, 1010
 #: a hybrid model resumes from a checkpoint shortly before the end of a prompt

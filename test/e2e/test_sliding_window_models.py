@@ -14,7 +14,6 @@ from kevlar_testing.e2e.resume_engine import ResumeEngine
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.single_group import check_restarted
 from kevlar_testing.e2e.token_requests import CHECKS, max_recomputed, wait_linked
-from kevlar_testing.release_lines import needs_checkpoints
 
 pytestmark = pytest.mark.gate
 
@@ -56,7 +55,6 @@ def test_a_resumed_request_continues_exactly(started: tuple[ResumeEngine, Path])
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("family", ["mellum", pytest.param("gpt-oss", marks=pytest.mark.slow)])
 @pytest.mark.feature_kill("models")
-@needs_checkpoints
 def test_migrated_requests_reuse_their_kv_and_sliding_windows(models: Path, tmp_path: Path, family: str) -> None:
     with Server(models / f"{family}-f32", tmp_path / "log", "--page-size", "16") as server:
         wait_linked(server)
@@ -66,7 +64,6 @@ def test_migrated_requests_reuse_their_kv_and_sliding_windows(models: Path, tmp_
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("flags", [(), ("--page-size", "16"), ("--tp-size", "2", "--disable-overlap-schedule")])
-@needs_checkpoints
 def test_a_restarted_rank_reuses_kv_and_sliding_windows(models: Path, tmp_path: Path, flags: tuple[str, ...]) -> None:
     with Server(models / "mellum-f32", tmp_path / "log", *flags, groups=1, env=CHECKS) as server:
         check_restarted(server)

@@ -22,7 +22,6 @@ from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import Streams
 from kevlar_testing.e2e.worker_pool import WorkerPool, redirected
 from kevlar_testing.plugins.tiers import short_and_soak
-from kevlar_testing.release_lines import IS_0_5, NOT_APPLICABLE
 
 KILL_INTERVAL_S = 12.0
 #: A planted exception strikes only while a request of this length runs.
@@ -113,7 +112,6 @@ def test_server_loses_no_request_and_does_not_grow(
         soak(server, kills, lambda group: server.kill(group, chance.choice(["rank", "rank", "detokenizer"])), recover)
 
 
-@pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}a reset needs SGLang 1.0")
 @pytest.mark.parametrize("kills", KILLS)
 def test_lone_replica_with_exceptions_and_kills_loses_no_request_and_does_not_grow(
     models: Path, tmp_path_factory: pytest.TempPathFactory, kills: int

@@ -20,7 +20,6 @@ from kevlar_testing.e2e.resume_engine import ResumeEngine
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.speculation import ALGORITHMS, command_line, flags_of
 from kevlar_testing.e2e.streams import Streams, through_a_kill
-from kevlar_testing.release_lines import IS_0_5
 
 pytestmark = pytest.mark.gate
 
@@ -60,7 +59,7 @@ NAMES = (
     "sampled, min_p, penalties",
 )  # fmt: skip
 #: SGLang 1.0 refuses min_p with speculative decoding.
-REFUSED = [case for case in cases(seeded=True) if "min_p" in case.request.params and not IS_0_5]
+REFUSED = [case for case in cases(seeded=True) if "min_p" in case.request.params]
 TESTED = [case for case in cases(seeded=True) if case.name not in {each.name for each in REFUSED}]
 FEW = [case for case in TESTED if case.name in NAMES]
 

@@ -11,12 +11,11 @@ from kevlar_testing import warm
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.streams import start_on
 from kevlar_testing.e2e.token_requests import exported, request, tokens, wait_linked
-from kevlar_testing.release_lines import IS_0_5
 
 pytestmark = [pytest.mark.gate, pytest.mark.timeout(600)]
 
-#: In a step without a message, a report or KV that is due. The adapter of SGLang 0.5 also corrects its penalties.
-MAX_CALLS = 34 if IS_0_5 else 28
+#: In a step without a message, a report or KV that is due.
+MAX_CALLS = 28
 BATCH_SIZES = (1, 8)
 
 
@@ -39,6 +38,6 @@ def test_a_decode_step_makes_few_calls_and_none_for_each_request(models: Path, t
     alone, in_batch = (quietest_step(tmp_path / f"{size}.steps") for size in BATCH_SIZES)
     print(*in_batch, sep="\n")
     assert len(in_batch) <= len(alone) <= MAX_CALLS
-    assert IS_0_5 or any(call.startswith("upstream.profiler_spans") for call in in_batch), "SGLang's span has moved"
+    assert any(call.startswith("upstream.profiler_spans") for call in in_batch), "SGLang's span has moved"
     needless = ("_messages", "worker.forced_decode:ForcedDecode", "request_hooks")
     assert not [call for call in in_batch if any(name in call for name in needless)]

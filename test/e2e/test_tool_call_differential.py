@@ -16,7 +16,6 @@ import pytest
 from kevlar_testing.e2e.cut_streams import RecordingClient, cut_and_resume
 from kevlar_testing.paths import REPOSITORY
 from kevlar_testing.plugins.tiers import SEED
-from kevlar_testing.release_lines import only_on
 from kevlar_testing.scripted import conversations, downloads
 from kevlar_testing.scripted.conversations import APIS, CHAT, MESSAGES, RESPONSES, TOOL, kinds_of, message_of
 from kevlar_testing.scripted.cuts import Cuts
@@ -27,11 +26,7 @@ from sglang_kevlar.router.relay.resume import tool_parsers
 from sglang_kevlar.router.relay.resume.coverage import coverage
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError
 
-pytestmark = [
-    pytest.mark.gate,
-    only_on("v1_0", "the scripted server replaces parts of SGLang 1.0"),
-    pytest.mark.timeout(900),
-]
+pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
 WITH_TOOLS = [name for name, family in FAMILIES.items() if family.calls]
 #: The routes of their parsers decode strings, fail for any tool, trim strings, and lose a call after text.

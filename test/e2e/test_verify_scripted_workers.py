@@ -10,14 +10,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from kevlar_testing.release_lines import only_on
 from kevlar_testing.scripted.families import Family
 from kevlar_testing.scripted.model import CUE
 from kevlar_testing.scripted.servers import ScriptedServers
 from sglang_kevlar.verify.workers.cases import INSTRUCTIONS, TOOL_NAME, Part
 from sglang_kevlar.verify.workers.command import main
 
-pytestmark = [only_on("v1_0", "the scripted server replaces parts of SGLang 1.0"), pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 TEXTS = [
     f"Waves of {color} water roll over the {thing}, and the tide carries them far out to the open sea again."

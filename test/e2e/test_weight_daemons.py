@@ -21,14 +21,13 @@ from kevlar_testing.e2e.weight_daemons import daemons_below, daemons_of, weight_
 from kevlar_testing.fakes.versioned_hub import VersionedHub
 from kevlar_testing.ports import free_port
 from kevlar_testing.processes import alive
-from kevlar_testing.release_lines import only_on
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.chaos.processes import Processes, send_command
 from sglang_kevlar.chaos.protocol import CorruptWeightsCommand, RaiseCommand
 from sglang_kevlar.devices import faults
 from sglang_kevlar.runtime.processes.process import recorded
 
-pytestmark = [pytest.mark.gate, pytest.mark.timeout(900), only_on("v1_0", "a launch starts daemons from SGLang 1.0 on")]
+pytestmark = [pytest.mark.gate, pytest.mark.timeout(900)]
 
 TP2 = ("--tp-size", "2")
 

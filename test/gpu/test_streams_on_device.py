@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 import torch
 
-from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -78,22 +77,10 @@ def test_rows_are_written_to_the_requested_slots(world: World) -> None:
 
 
 @pytest.mark.gpu(1)
-@pytest.mark.parametrize("delayed", [False, True] if IS_0_5 else [False])
-def test_delivered_tokens_are_forced_despite_a_slow_forward_pass(world: World, delayed: bool) -> None:
-    """``delayed``: sampling is deferred, as with a grammar."""
-
+def test_delivered_tokens_are_forced_despite_a_slow_forward_pass(world: World) -> None:
     def forward(batch: Any) -> Any:
-        result = SimpleNamespace(next_token_ids=None, delay_sample_func=None)
-
-        def sample() -> Any:
-            result.next_token_ids = torch.full((len(batch.reqs),), 7, dtype=torch.int32, device=world.device)
-            return result
-
         torch.cuda._sleep(PASS)
-        if delayed:
-            result.delay_sample_func = sample
-            return result
-        return sample()
+        return SimpleNamespace(next_token_ids=torch.full((len(batch.reqs),), 7, dtype=torch.int32, device=world.device))
 
     worker = SimpleNamespace(forward_batch_generation=forward, model_runner=SimpleNamespace(sampler=SimpleNamespace()))
     forced = ForcedDecode(worker)
@@ -105,11 +92,6 @@ def test_delivered_tokens_are_forced_despite_a_slow_forward_pass(world: World, d
         with forced.in_step(batch), torch.cuda.stream(world.forward):
             result = worker.forward_batch_generation(batch)
         world.go_on()
-        if delayed:
-            with torch.cuda.stream(world.forward):
-                result.delay_sample_func()
-            result.delay_sample_func = None
-            world.go_on()
     torch.cuda.synchronize()
     assert result.next_token_ids.tolist() == [7, 103, 104]
 

@@ -14,7 +14,6 @@ from kevlar_testing.e2e import weight_cache, weight_daemons
 from kevlar_testing.e2e.losing_ranks import MANY, World
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.gpu.on_devices import KERNELS, POOL
-from kevlar_testing.release_lines import only_on
 
 MODEL = "llama-f32"
 
@@ -68,7 +67,6 @@ def test_serving_survives_a_daemon_crash_and_restart(mapped: World, daemon: weig
     weight_cache.check_daemon_crash(mapped, daemon)
 
 
-@only_on("v1_0", "a launch starts daemons from SGLang 1.0 on")
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("ranks", "transport"),

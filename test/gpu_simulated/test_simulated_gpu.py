@@ -11,7 +11,6 @@ import pytest
 
 from kevlar_testing import warm
 from kevlar_testing.gpu_simulated import compiled
-from kevlar_testing.release_lines import needs_checkpoints
 
 pytestmark = pytest.mark.gate
 
@@ -80,7 +79,6 @@ STATE_AND_WINDOW = ["qwen3.5-f32", "gpt-oss-f32"]
 
 @pytest.mark.parametrize("model", STATE_AND_WINDOW)
 @pytest.mark.parametrize("flags", [(), pytest.param(("--disable-overlap-schedule",), marks=pytest.mark.slow)])
-@needs_checkpoints
 def test_requests_resume_exactly_from_checkpoints_copied_between_passes(
     models: Path, model: str, flags: tuple[str, ...]
 ) -> None:
@@ -91,7 +89,6 @@ def test_requests_resume_exactly_from_checkpoints_copied_between_passes(
 
 
 @pytest.mark.parametrize("model", [STATE_AND_WINDOW[0], pytest.param(STATE_AND_WINDOW[1], marks=pytest.mark.slow)])
-@needs_checkpoints
 def test_checkpoints_that_are_copied_beside_passes_are_reported(models: Path, model: str) -> None:
     result = on_simulated_gpu("migrated_checkpoints", str(models / model), "checkpoints_are_copied_beside_passes")
     assert "and nothing orders them" in result["unordered"]
@@ -100,7 +97,6 @@ def test_checkpoints_that_are_copied_beside_passes_are_reported(models: Path, mo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", STATE_AND_WINDOW)
-@needs_checkpoints
 def test_checkpoints_that_are_read_too_early_change_the_logprobs(models: Path, model: str) -> None:
     result = on_simulated_gpu("migrated_checkpoints", str(models / model), "checkpoints_are_read_too_early")
     assert result["cached"] == result["last checkpoints"]

@@ -86,7 +86,7 @@ def test_a_stream_survives_a_kill_through_a_small_router(
         command += [server.url for server in workers]
         async with router_process(command, tmp_path, installed.variables) as router, client(router.url) as http:
             await router.until_serving(2)
-            assert "because SGLang is not installed here" in router.log
+            assert "because no supported SGLang release is installed here" in router.log
             baseline = await http.post(f"{workers[0].url}/generate", json=REQUEST | {"stream": False})
             stream = ""
             async with http.stream("POST", "/generate", json=REQUEST) as response:

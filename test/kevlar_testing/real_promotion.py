@@ -26,12 +26,10 @@ import torch
 
 from kevlar_testing.fakes.frontend_fakes import tokenized
 from kevlar_testing.real_geometry import Model
-from kevlar_testing.release_lines import IS_0_5
 
 # isort: split
 from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator, TokenToKVPoolAllocator
 from sglang.srt.mem_cache.cache_init_params import CacheInitParams
-from sglang.srt.mem_cache.unified_cache.components import ComponentType
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
@@ -59,12 +57,9 @@ class Times(NamedTuple):
 
 def radix_tree(tokens: int, page: int) -> UnifiedRadixCache:
     """Over a pool of full attention that has no buffers."""
-    if IS_0_5:
-        parts = {"tree_components": (ComponentType.FULL,)}
-    else:
-        from sglang.srt.mem_cache.kv.plan import TREE_TOKEN, TreeSlot
+    from sglang.srt.mem_cache.kv.plan import TREE_TOKEN, TreeSlot
 
-        parts = {"tree_slots": (TreeSlot(component="FULL", family=TREE_TOKEN),)}
+    parts = {"tree_slots": (TreeSlot(component="FULL", family=TREE_TOKEN),)}
     kind, size = (PagedTokenToKVPoolAllocator, [tokens, page]) if page > 1 else (TokenToKVPoolAllocator, [tokens])
     pools = {
         "req_to_token_pool": None,

@@ -52,8 +52,8 @@ from sglang_kevlar.kv.replication import pool_parts, pools, support  # noqa: E40
 from sglang_kevlar.recommended import HOST_GPUS, Command  # noqa: E402
 from sglang_kevlar.runtime.launcher import upstream_check  # noqa: E402
 from sglang_kevlar.runtime.launcher.plugins import ResolvedLaunch  # noqa: E402
+from sglang_kevlar.upstream.adapter import is_1_0_1  # noqa: E402
 from sglang_kevlar.upstream.releases import DEFAULT, release  # noqa: E402
-from sglang_kevlar.upstream.v1_0 import is_1_0_1  # noqa: E402
 
 #: compute capability and MiB of memory; the last is the largest
 GPUS = {"H200": ((9, 0), 143_771), "B200": ((10, 0), 183_359), "B300": ((10, 3), 275_040)}

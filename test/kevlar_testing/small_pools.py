@@ -15,7 +15,7 @@ from sglang.srt.model_executor.model_runner_components.layer_setup import ModelL
 from sglang.srt.runtime_context import SpawnRanks, get_context, install_model_execution_configs, publish
 from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 
-from sglang_kevlar.upstream.v1_0 import is_1_0_1
+from sglang_kevlar.upstream.adapter import is_1_0_1
 
 upstream: Any = import_module("sglang.srt.mem_cache.kv_cache_configurator" + ("" if is_1_0_1() else ".configurator"))
 

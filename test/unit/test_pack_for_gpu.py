@@ -24,10 +24,8 @@ def pack_script() -> Any:
 
 def test_packages_that_sglang_checks_at_startup_have_the_required_versions() -> None:
     module = pack_script()
-    assert {"flashinfer-python==0.7.2", "sglang==0.5.23"} <= set(module.pins("0.4.10", [], "0.5.23"))
     assert {"flashinfer-python==0.7.7", "sglang==1.0.1"} <= set(newest := module.pins("0.4.12", [], "1.0.1"))
     assert not [pin for pin in newest if pin.startswith(("orjson", "-"))]
-    assert {"flashinfer-python==0.6.18", "sglang==0.5.21"} <= set(module.pins("0.4.7", [], "0.5.21"))
 
 
 def test_pieces_are_unpacked_once_all_have_arrived(tmp_path: Path) -> None:

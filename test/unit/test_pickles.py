@@ -14,7 +14,7 @@ READERS = {
     "sglang_kevlar/weights/update_log.py",  # changes.pickle and changes.pickle.corpora, from the previous frontend
     "sglang_kevlar/rollouts/verl_replica.py",  # weights that verl's own ranks sent to each other
     "sglang_kevlar/upstream/saved_args.py",  # server_args.pickle, written by the launcher
-    "sglang_kevlar/upstream/v1_0/dumps_api.py",  # finished requests, which SGLang has pickled in this process
+    "sglang_kevlar/upstream/adapter/dumps_api.py",  # finished requests, which SGLang has pickled in this process
     # the two ends of a socket in the private run directory
     "sglang_kevlar/kv/replication/store_client.py",
     "sglang_kevlar/kv/replication/store_process.py",

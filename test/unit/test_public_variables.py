@@ -118,7 +118,7 @@ EFFECTS = {
     "KEVLAR_DEVICE": Effect("cuda", partial(in_calls_of_setup, r"--device (\w+)"), ["cuda"]),
     "KEVLAR_VENV": Effect("{folder}/other", partial(in_calls_of_setup, r"-m venv .*/(\w+)"), ["other"]),
     "KEVLAR_PYTHON": Effect("{folder}/other-python", partial(in_calls_of_setup, r"([\w-]+) -m venv"), ["other-python"]),
-    "SGLANG_VERSION": Effect("0.5.23", partial(in_calls_of_setup, r"--sglang (\S+)"), ["0.5.23"]),
+    "SGLANG_VERSION": Effect("1.0.1", partial(in_calls_of_setup, r"--sglang (\S+)"), ["1.0.1"]),
 }
 
 

@@ -37,7 +37,7 @@ _OF_A_NODE = """
     base_gpu_id gpu_id_step numa_node nccl_port
     dist_init_addr node_rank gated_launch_port host port fastapi_root_path ssl_keyfile ssl_certfile ssl_ca_certs
     ssl_keyfile_password api_key admin_api_key file_storage_path log_level log_level_http log_requests
-    log_requests_level log_requests_format log_requests_target crash_dump_folder show_time_cost decode_log_interval
+    log_requests_level log_requests_format log_requests_target crash_dump_folder decode_log_interval
     export_metrics_to_file_dir
 """.split()  # noqa: SIM905 - a list of that would be a page long
 #: Further flags in which the groups of one server may differ: capacity, metrics, and settings of the frontend. The
@@ -54,7 +54,7 @@ _MAY_DIFFER = """
     enable_metrics enable_mfu_metrics enable_metrics_for_all_schedulers load_snapshot_publish_interval
     tokenizer_metrics_custom_labels_header tokenizer_metrics_allowed_custom_labels extra_metric_labels
     bucket_time_to_first_token bucket_inter_token_latency bucket_e2e_request_latency prompt_tokens_buckets
-    generation_tokens_buckets smg_http_sidecar_port load_publish_endpoint enable_forward_pass_metrics
+    generation_tokens_buckets load_publish_endpoint enable_forward_pass_metrics
     forward_pass_metrics_worker_id forward_pass_metrics_ipc_name enable_trace trace_modules otlp_traces_endpoint
     otlp_service_name export_metrics_to_file stat_loggers max_running_requests_cap _max_running_requests_explicitly_set
     gc_freeze_on_idle_secs log_schedule_decisions
@@ -89,7 +89,7 @@ _RENAMED = {"tp_size": "tp", "pp_size": "pp"}
 _AGREED_NAMESPACES = ("serving", "model", "mm", "lora", "exec.features", "exec.deterministic", "exec.dllm")
 #: Flags of other namespaces that frontends read, and the kind of device.
 _AGREED_TOO = """
-    device tp_size pp_size dp_size attn_dp_size enable_dp_attention disable_radix_cache speculative_algorithm
+    device tp_size pp_size dp_size attn_dp_size disable_radix_cache speculative_algorithm
     speculative_num_steps speculative_eagle_topk speculative_num_draft_tokens
 """.split()  # noqa: SIM905 - a list of that would be a page long
 #: The suffixes of flags in `_AGREED_NAMESPACES` that only choose kernels.

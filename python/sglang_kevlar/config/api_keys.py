@@ -19,7 +19,7 @@ KEY_ENVIRONMENTS = {
 SERVER_KEYS = ("api_key", "admin_api_key")
 #: The keys that a router sends, which are fields of ``KevlarArgs``.
 WORKER_KEYS = ("worker_api_key", "worker_admin_api_key")
-#: SGLang 1.0 takes its admin key from this variable.
+#: SGLang takes its admin key from this variable.
 _SGLANG_ADMIN_KEY_ENVIRONMENT = "SGLANG_ADMIN_API_KEY"
 VARIABLES = (*KEY_ENVIRONMENTS.values(), _SGLANG_ADMIN_KEY_ENVIRONMENT)
 

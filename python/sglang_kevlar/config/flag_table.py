@@ -734,7 +734,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         Flag(
             "token: the router parses requests with its own SGLang where it can, and resumes them from token ids. "
             "relay: the workers parse all requests, and the router loads neither SGLang nor the model's files. auto: "
-            "relay mode if SGLang is not installed, otherwise token mode. If the workers run another SGLang release "
+            "relay mode without SGLang 1.0 or later, otherwise token mode. If the workers run another SGLang release "
             "than the router, auto uses relay mode for the requests that relay mode can resume reliably.",
             relay_mode=True,
         ),

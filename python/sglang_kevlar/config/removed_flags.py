@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from sglang_kevlar.config import cli, drop_in, given_flags
 from sglang_kevlar.config.plan import EXIT_CONFIG
+from sglang_kevlar.upstream.adapter import removed_options
 from sglang_kevlar.upstream.releases import UpstreamMismatchError, release
-from sglang_kevlar.upstream.translation import CannotTranslateError
 
 
 def translated(argv: Sequence[str]) -> list[str]:
@@ -18,11 +18,9 @@ def translated(argv: Sequence[str]) -> list[str]:
     Prints one warning that lists all changes. Exits if an option has no successor or the release is not supported.
     """
     try:
-        from sglang_kevlar.upstream.adapter import flags_api
-
         # SGLang reads the file of --config itself, so a file with a removed option has to move to the command line.
-        result = flags_api.translate([*given_flags.in_file(argv), *_without_file(argv)], os.environ)
-    except CannotTranslateError as error:
+        result = removed_options.translate([*given_flags.in_file(argv), *_without_file(argv)], os.environ)
+    except removed_options.CannotTranslateError as error:
         cli.refuse(str(error))
     except UpstreamMismatchError as mismatch:
         drop_in.report_refusal(str(mismatch))

@@ -9,7 +9,6 @@ from sglang_kevlar.config.support_matrix import known_fields, option
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT
 from sglang_kevlar.core.recovery import RESET
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.releases import line_of, tested_version
 
 #: With these fields of SGLang's arguments, a rank has state that a reset would neither keep intact nor rebuild.
 _UNKNOWN_STATE = (
@@ -31,7 +30,6 @@ def why_no_reset(plan: LaunchPlan, decided: Any) -> str:
     reasons = {
         "this launch has no groups": plan.kevlar.worker_groups == 0,
         "the group has a warm standby": plan.makes_next,
-        "it needs SGLang 1.0": line_of(tested_version()) == "v0_5",
         "it does not support a group of several nodes": plan.node is not None,
         "it does not support pipeline parallelism": plan.pp_size > 1,
         "it does not support attention DP": plan.attn_dp_size > 1,

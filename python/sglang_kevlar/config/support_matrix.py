@@ -144,10 +144,7 @@ def markdown() -> str:
     served: list[tuple[str, Kind | Served]] = [(kind.name, kind) for kind in KINDS]
     served += [(use(_option_with_versions(row.field), row), row) for row in sorted(SERVED, key=lambda row: row.field)]
     rows = [(name, *_recovery_and_test(row), row.remark) for name, row in served]
-    dropped = []
-    for flag in DROPPED:
-        without = ", ".join(version for version in SUPPORTED if flag.field not in fields_of(version))
-        dropped.append((f"`{option(flag.field)}` ({without})", _sentence(flag.reason)))
+    dropped = [(f"`{option(flag.field)}`", _sentence(flag.reason)) for flag in DROPPED]
     listed = {row.field for row in REFUSED} | {row.field for row in SERVED}
     others = ", ".join(f"{len(fields_of(version) - listed)} in SGLang {version}" for version in SUPPORTED)
     return (

@@ -1,8 +1,8 @@
 """The support table: which SGLang flags are refused, and how requests recover after a failover with the others.
 
 A flag is refused only if serving it would break the server or silently change the output. A flag of a supported SGLang
-version (``upstream/*/flags_*.txt``) that has no row is expected to work as in SGLang, with exact resume. Some rows are
-for flags that only one supported version has. `config.support_matrix` queries and renders the table.
+version (``upstream/adapter/flags_*.txt``) that has no row is expected to work as in SGLang, with exact resume. Some
+rows are for flags that only one supported version has. `config.support_matrix` queries and renders the table.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class RefusedFlag(msgspec.Struct, frozen=True):
 
 
 class Dropped(msgspec.Struct, frozen=True):
-    """A flag that a newer supported SGLang version removed. With that version the flag is accepted and ignored."""
+    """A flag that SGLang has removed, and that stored commands may still have. It is accepted and ignored."""
 
     field: str
     takes_value: bool
@@ -195,7 +195,6 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
         _NODES,
     ),
     RefusedFlag("dist_init_addr", "set, in a config file or the Python API", bool, _NODES),
-    _refused("smg_grpc_mode", _GRPC),
     _refused("grpc_mode", _GRPC),
     _refused("grpc_port", _GRPC),
     _refused("sidecar", "the sidecar is a client of the gRPC server, which is not supported"),
@@ -284,9 +283,6 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served("attn_dp_size", _DP_ATTENTION, ran="test/e2e/test_dp_attention_failover.py"),
     Served(
-        "enable_dp_attention", "`--dp-size` then means what `--attn-dp-size` means in SGLang 0.5.23. " + _DP_ATTENTION
-    ),
-    Served(
         "nnodes",
         "Command line only. The nodes form one worker group, with the frontend on the first node.",
         ran="test/e2e/test_multinode_launch.py",
@@ -371,7 +367,7 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     Served(
         "enable_hierarchical_cache",
         "Each group has its own cache, which is empty after a restart. Other groups cannot copy KV that is only in "
-        "the host tier. On CPUs it needs SGLang 0.5.23 and a model without recurrent states.",
+        "the host tier. On CPUs it needs a model without recurrent states.",
         ran="test/e2e/test_single_group_recovery.py",
     ),
     Served(
@@ -391,7 +387,6 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     _recomputed("enable_lmcache", _EXTERNAL_CACHE),
     _recomputed("enable_flexkv", _EXTERNAL_CACHE),
     _recomputed("enable_hisparse", "After a failover, the KV that HiSparse kept in host memory is recomputed too."),
-    _recomputed("enable_pdmux"),
     Served(
         "kv_canary",
         "Reused KV has no canary labels, so SGLang would report it as corrupt.",
@@ -415,8 +410,8 @@ TABLE: tuple[RefusedFlag | Dropped | Kind | Served, ...] = (
     ),
     Served(
         "enable_deterministic_inference",
-        "Makes seeded sampling exact across a failover. Without this flag, SGLang 0.5 ignores `sampling_seed`, and "
-        "SGLang 1.0 repeats a seeded response only if the logits do not depend on the other requests in the batch.",
+        "Makes seeded sampling exact across a failover. Without this flag, SGLang repeats a seeded response only if "
+        "the logits do not depend on the other requests in the batch.",
         ran="test/e2e/test_failover.py",
     ),
     Served(

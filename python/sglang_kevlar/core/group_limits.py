@@ -23,7 +23,7 @@ class GroupLimits(NamedTuple):
         """``info``: a scheduler's ready message, or a worker's ``/server_info``."""
         if not isinstance(prompt := info.get("max_req_input_len"), int):
             return UNLIMITED
-        # SGLang 0.5 reports only the limit of prompts.
+        # An external worker of SGLang 0.5 reports only the limit of prompts.
         total = info.get("max_req_len") or prompt + PROMPT_MARGIN_TOKENS
         return cls(prompt, total, info.get("max_total_num_tokens") or total)
 

@@ -85,7 +85,7 @@ LossKind = Literal["exit", "stopped", "hang", "errors", "report", "unfit", "oper
 
 
 def cache_info(flags: Mapping[str, Any]) -> dict[str, object]:
-    """The ``init_info`` that follows from SGLang's flags. SGLang 1.0 has renamed --max-loras-per-batch."""
+    """The ``init_info`` that follows from SGLang's flags. Workers of SGLang 0.5 have --max-loras-per-batch."""
     adapter_slots = flags.get("max_device_loras") or flags.get("max_loras_per_batch") or 0
     return {ADAPTER_SLOTS: adapter_slots, HAS_HOST_CACHE: bool(flags.get("enable_hierarchical_cache"))}
 

@@ -11,6 +11,12 @@ from sglang_kevlar.install_engine import host, kernel_check, pins, torchvision_h
 from sglang_kevlar.install_engine.pip_install import PipError, pip_install
 
 
+def _supported(version: str) -> str:
+    if version not in pins.versions():
+        raise argparse.ArgumentTypeError(f"SGLang {version} is not supported; use {' or '.join(pins.versions())}")
+    return version
+
+
 def _parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="sglang-kevlar install-engine",
@@ -27,6 +33,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument(
         "--sglang",
+        type=_supported,
         choices=pins.versions(),
         metavar="VERSION",
         help="The SGLang release to install: %(choices)s. An installed release is replaced only if you give this "

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import nullcontext
 from subprocess import CalledProcessError
+from unittest import mock
 
 from sglang_kevlar.config import cuda_toolkit
 from sglang_kevlar.install_engine.host import CannotInstallError
@@ -42,12 +43,11 @@ def _compile() -> bool:
     import torch
     from sglang.kernels.ops.kvcache.kvcache import can_use_store_cache
 
-    from sglang_kevlar.upstream.adapter import flags_api
-
     if torch.version.cuda is None:
         print(f"PyTorch {torch.__version__} is built for CPUs; do pip's settings name an index of such builds?")
         return False
-    with nullcontext() if torch.cuda.is_available() else flags_api.compiling_for(*_DEFAULT_CAPABILITY):
+    without_gpu = mock.patch("torch.cuda.get_device_capability", return_value=_DEFAULT_CAPABILITY)
+    with nullcontext() if torch.cuda.is_available() else without_gpu:
         return bool(can_use_store_cache(1024))  # which prints why not
 
 

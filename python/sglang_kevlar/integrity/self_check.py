@@ -10,7 +10,6 @@ from sglang_kevlar.integrity.candidates import CACHED_PROBE_TOKENS, Context
 from sglang_kevlar.integrity.probe import Probe
 from sglang_kevlar.integrity.scores import GROSS_DIFFERENCE, Scores, difference
 from sglang_kevlar.integrity.sglang_probes import request_for
-from sglang_kevlar.upstream.adapter import kv_api
 from sglang_kevlar.worker.interfaces import Check, CheckSteps, RankPlugin
 from sglang_kevlar.worker.self_check import WrongResultError, new_rid, prompt_for, run_one
 
@@ -23,7 +22,7 @@ _DECODE_STEPS = 3
 class ProbeChecks(RankPlugin):
     def start(self, scheduler: Scheduler) -> bool:
         self._scheduler = scheduler
-        return kv_api.CAN_SKIP_INSERTION
+        return True
 
     def self_checks(self) -> Mapping[str, Check]:
         return {"known-answer-audit": self._known_answer, "kv-audit": self._kv}

@@ -22,7 +22,7 @@ from sglang_kevlar.integrity.traffic import Traffic
 from sglang_kevlar.integrity.wrong_answers import mark_group
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.adapter import http_api, kv_api
+from sglang_kevlar.upstream.adapter import http_api
 
 #: the longest known-answer prompt; a tokenizer of bytes would make it four times as expensive
 MAX_PROMPT_TOKENS = 64
@@ -49,7 +49,7 @@ class IntegrityPlugin(ServerPlugin):
         if not manager.is_generation or failover.model.is_diffusion or failover.model.has_encoder:
             self.service.why_off = "audits need a decoder-only model that generates text"
             return
-        if not kv_api.CAN_SKIP_INSERTION or not contract.holds_or_warn("audits"):
+        if not contract.holds_or_warn("audits"):
             self.service.why_off = "this SGLang release does not support audits"
             return
         self._traffic = Traffic(failover, frontend.control.may_have_stale_kv())

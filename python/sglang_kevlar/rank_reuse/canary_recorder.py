@@ -19,7 +19,7 @@ from sglang.srt.managers.io_struct import (
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX
 from sglang_kevlar.rank_reuse.canary import Adapter, Canary
 from sglang_kevlar.upstream.adapter import kv_api
-from sglang_kevlar.upstream.v1_0.reset import holds_any, live_requests, may_generate, may_need_idle_scheduler
+from sglang_kevlar.upstream.adapter.reset import holds_any, live_requests, may_generate, may_need_idle_scheduler
 from sglang_kevlar.worker.messages import CANARY_RID_PREFIX, is_probe
 
 #: After so many recordings without a result, the next one waits for other weights.

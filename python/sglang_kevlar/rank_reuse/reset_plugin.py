@@ -30,7 +30,7 @@ from sglang_kevlar.rank_reuse.memory_watch import MemoryWatch
 from sglang_kevlar.rank_reuse.reset_method import STOP_LOOPS, RankReport
 from sglang_kevlar.runtime.bootstrap import Incarnation, describe
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.v1_0.reset import KeptParts, is_in_layers, is_in_lora, leaves_unknown_state
+from sglang_kevlar.upstream.adapter.reset import KeptParts, is_in_layers, is_in_lora, leaves_unknown_state
 from sglang_kevlar.worker.collectives import gather_from_ranks
 from sglang_kevlar.worker.interfaces import Check, CheckSteps, Crash, RankPlugin
 from sglang_kevlar.worker.messages import WEIGHT_WRITERS, SwitchFeaturesReq

@@ -152,7 +152,7 @@ def why_not(server_args: ServerArgs) -> str | None:
 
     args = resolving_view(server_args)
     reasons = {
-        "data-parallel attention": flags_api.attn_dp_size(args) > 1,
+        "data-parallel attention": args.attn_dp_size > 1,
         "--dp-size": args.dp_size > 1,
         "--ep-size": args.ep_size > 1,
         "--enable-lora changes the model's modules": bool(args.enable_lora),
@@ -162,7 +162,6 @@ def why_not(server_args: ServerArgs) -> str | None:
         "--cpu-offload-gb": args.cpu_offload_gb > 0,
         "--enable-torch-compile": args.enable_torch_compile,
         "--disaggregation-mode": args.disaggregation_mode != "null",
-        "--enable-pdmux": flags_api.multiplexes(args),
         "an elastic EP backend": args.elastic_ep_backend is not None,
         "--kv-events-config and --enable-forward-pass-metrics have sockets that only end with the process": (
             args.kv_events_config is not None or args.enable_forward_pass_metrics

@@ -143,7 +143,7 @@ class _Adapter(AsyncHttpServerAdapter):
         """No-op, like `begin_weight_update`."""
 
     def serialize_tensors_per_rank(self, tensors: list[tuple[str, Any]], load_format: str | None) -> list[bytes]:
-        """SGLang 1.0 asks the engine for the payloads. Each tensor has a handle for each rank."""
+        """SGLang asks the engine for the payloads. Each tensor has a handle for each rank."""
         return [pickle.dumps(tensors)] * len(tensors[0][1].values)
 
     async def update_weights_from_tensor(self, req: Any) -> Any:

@@ -63,7 +63,7 @@ def why_standalone(mode: str) -> str:
     """Why the router runs without SGLang, as a clause; empty if it runs with it. ``mode``: --router-mode."""
     if mode == "relay":
         return "--router-mode relay was given"
-    return "SGLang is not installed here" if mode == "auto" and engine_required.problem() else ""
+    return "no supported SGLang release is installed here" if mode == "auto" and engine_required.problem() else ""
 
 
 def surprises(translation: Translation) -> list[str]:

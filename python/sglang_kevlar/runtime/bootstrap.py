@@ -149,10 +149,8 @@ def port_args(channel: Callable[[str], str], port: int, instance: str) -> PortAr
     """``channel``: returns the address of the socket with a given name. ``port``: the ranks' rendezvous port."""
     from sglang.srt.server_args import PortArgs
 
-    from sglang_kevlar.upstream.adapter import flags_api
-
     return PortArgs(
-        **{field: channel(name) for field, name in flags_api.SCHEDULER_INPUTS.items()},
+        scheduler_input_ipc_name=channel("scheduler"),
         tokenizer_ipc_name=channel("tokenizer"),
         detokenizer_ipc_name=channel("detokenizer"),
         nccl_port=port,

@@ -17,7 +17,6 @@ from importlib.metadata import entry_points
 
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.config import api_keys, cli, cuda_toolkit, flag_errors, given_flags
-from sglang_kevlar.observability import logged_keys
 
 torchvision_shim.install()
 
@@ -35,7 +34,6 @@ def with_keys(argv: list[str]) -> list[str]:
 def main() -> None:
     os.environ.update(cuda_toolkit.variables(os.environ))
     sys.argv[1:] = with_keys(sys.argv[1:])
-    logged_keys.hide()
     with flag_errors.accepting_extra_flags(dropped=()):
         if sys.argv[1:2] == ["serve"]:
             entry_points(group="console_scripts")["sglang"].load()()

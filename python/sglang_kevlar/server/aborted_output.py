@@ -9,14 +9,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from sglang.srt.managers.io_struct import AbortReq
 from sglang.srt.managers.tokenizer_manager import ReqState
 
 from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.upstream.adapter import outputs_api
 
-#: older releases report no spans
-_HAS_SPANS = hasattr(AbortReq, "weight_versions")
 #: the fields of ``meta_info`` with an entry for each output token
 _PER_TOKEN_FIELDS = (
     "output_token_logprobs",
@@ -29,8 +26,7 @@ _PER_TOKEN_FIELDS = (
 
 
 def complete(meta_info: dict[str, Any], request: SglangRequest, state: ReqState) -> None:
-    if _HAS_SPANS:
-        _add_weight_versions(meta_info, request)
+    _add_weight_versions(meta_info, request)
     if request.entry.delivered:
         _add_usage(meta_info, request, state)
 

@@ -1,7 +1,7 @@
 """Offloads the preprocessing of long requests from the event loop to threads.
 
 SGLang's endpoints render the chat template and tokenize before the tokenizer manager gets a request. They do so on the
-event loop, which stalls all streams (SGLang 0.5.23 uses threads for some endpoints). This module wraps SGLang's methods
+event loop, which stalls all streams (SGLang uses threads for some endpoints). This module wraps SGLang's methods
 without copying them: the synchronous part runs in a thread, the rest on the loop.
 """
 
@@ -100,8 +100,7 @@ async def _handle_request(original: Method, serving: Any, request: Any, raw_requ
         check = prompts.check_length if manager.processor is None else None
         serving = await _in_thread(serving, raw_request, _converted, serving, request, raw_request, check_length=check)
     if not (logger.log_requests and logger.log_requests_level >= 2) and not serving._validate_request(request):
-        # SGLang 0.5.23 converts every request in a thread. For a short request, that handoff costs more than the
-        # conversion.
+        # SGLang converts every request in a thread. For a short request, that handoff costs more than the conversion.
         try:
             return await _respond(serving, request, raw_request)
         except Exception as error:  # SGLang turns it into an error response

@@ -19,7 +19,6 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths, instance_id
 from sglang_kevlar.core.group_messages import KV_IDENTITY, GroupReportMessage
-from sglang_kevlar.observability import logged_keys
 from sglang_kevlar.runtime.bootstrap import port_args
 from sglang_kevlar.server.plugin import ServerPlugin, StartupWatch
 from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
@@ -86,7 +85,6 @@ class GroupsEngine(frontend_api.Engine):
 
     @classmethod
     def _launch_subprocesses(cls, server_args: ServerArgs, **_: Any) -> tuple[Any, ...]:
-        logged_keys.hide()
         for plugin in cls.plugins:
             plugin.before_launch(server_args)
         manager_class = functools.partial(KevlarTokenizerManager, plan=cls.plan, paths=cls.paths, plugins=cls.plugins)

@@ -6,18 +6,17 @@ the replicas of one group.
 
 from __future__ import annotations
 
-import importlib
 from typing import Any
 
 from sglang.srt.arg_groups.overrides import resolving_view
 from sglang.srt.disaggregation.kv_events import KVEventsConfig, resolve_load_pub_range
+from sglang.srt.entrypoints import server_utils
 
 from sglang_kevlar.upstream.adapter import http_api
 
 
 def install(replicas: int) -> None:
-    module: Any = importlib.import_module(http_api.SERVER_INFO_MODULE)
-    describe = module.describe_kv_events_publisher
+    describe = server_utils.describe_kv_events_publisher
 
     def describe_all(server_args: Any) -> dict[str, Any] | None:
         described: dict[str, Any] | None = describe(server_args)
@@ -32,4 +31,4 @@ def install(replicas: int) -> None:
                 described["load_endpoint_port_base"] = load[1]
         return described
 
-    module.describe_kv_events_publisher = describe_all
+    server_utils.describe_kv_events_publisher = describe_all

@@ -174,9 +174,7 @@ class LargeBatches(frontend_api.TokenizerManager):
     def _release_req_states_on_failure(self, request_states: Any) -> None:
         release = super()._release_req_states_on_failure
         for rid in list(request_states):
-            # SGLang 0.5.21 has only the ids.
-            one = {rid: request_states[rid]} if isinstance(request_states, dict) else [rid]
-            endings.enter(partial(release, one))
+            endings.enter(partial(release, {rid: request_states[rid]}))
 
 
 def switch_off() -> None:

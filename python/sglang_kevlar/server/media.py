@@ -41,7 +41,7 @@ from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.server.preprocessing import Preprocessing, PreprocessingTimeoutError
 from sglang_kevlar.server.thread_pools import replace_stuck_threads
 from sglang_kevlar.upstream import media_features
-from sglang_kevlar.upstream.adapter import flags_api, frontend_api
+from sglang_kevlar.upstream.adapter import frontend_api
 
 #: the share of this process's file descriptors that features may take; connections need the others
 DESCRIPTOR_SHARE = 0.25
@@ -273,9 +273,6 @@ class MediaMemory:
 
         Waits until they fit into the budget. Raises HTTPException if they never can.
         """
-        if not flags_api.SERVES_MEDIA:
-            message = "images, video and audio are served with SGLang 0.5.23 and later, and not with 0.5.21"
-            raise _refusal(outcome, Failure(400, message, "invalid"))
         if self._transport not in (None, "cpu"):
             message = f"images, video and audio are not served with --mm-feature-transport {self._transport}"
             raise _refusal(outcome, Failure(400, f"{message}: its memory can be read only once", "invalid"))

@@ -345,7 +345,7 @@ def install(app: Any, plugins: Sequence[ServerPlugin] = ()) -> None:
 
     Raises RuntimeError if the app lacks an endpoint whose error format we know.
     """
-    from sglang_kevlar.upstream.adapter import frontend_api, http_api
+    from sglang_kevlar.upstream.adapter import http_api
 
     generating = {*FRAMING_OF_ENDPOINT, *OPENAI_ENDPOINTS, http_api.SAGEMAKER_ENDPOINT}
     routes = [route for route in app.router.routes if getattr(route, "name", "") in generating]
@@ -360,7 +360,6 @@ def install(app: Any, plugins: Sequence[ServerPlugin] = ()) -> None:
     misread = app.exception_handlers[RequestValidationError]
     app.add_exception_handler(RequestValidationError, client_errors.with_short_errors(misread))
     client_errors.record_500_causes()
-    frontend_api.guard_endpoints()
     for middleware in app.user_middleware:
         if middleware.cls is CORSMiddleware:
             middleware.kwargs["expose_headers"] = EXPOSED_HEADERS

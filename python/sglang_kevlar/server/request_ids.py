@@ -15,7 +15,6 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import traced_rids
-from sglang_kevlar.upstream import adapter
 
 #: the header with the id of a resumable stream
 RID_HEADER = b"x-kevlar-request-id"
@@ -23,6 +22,9 @@ RID_HEADER = b"x-kevlar-request-id"
 HEADER = b"x-request-id"
 #: the headers that are searched for an id by default
 DEFAULT_HEADERS = ("x-request-id", "x-correlation-id", "x-trace-id", "request-id")
+#: the routes whose responses do not show SGLang's ``rid``, and whose requests take one string for it
+_PATHS_WITHOUT_RID: tuple[str, ...] = ("/v1/messages", "/api/chat", "/api/generate")
+_PATHS_WITHOUT_RID += ("/v1/embeddings", "/v1/rerank", "/v1/score", "/v1/classify")
 
 
 class RequestIds:
@@ -57,7 +59,7 @@ def _with_id(headers: Iterable[tuple[bytes, bytes]], request_id: bytes) -> list[
 
 def traced_rid(path: str, headers: Iterable[tuple[bytes, bytes]]) -> str | None:
     """A rid by which the log names a request as its client knows it. None leaves the choice to SGLang."""
-    given = dict(headers).get(HEADER) if path.endswith(adapter.http_api.PATHS_WITHOUT_RID) else None
+    given = dict(headers).get(HEADER) if path.endswith(_PATHS_WITHOUT_RID) else None
     return traced_rids.new_rid(given) if given else None
 
 

@@ -82,7 +82,7 @@ class _IdsOnly:
     def encode_batch(self, texts: list[Any], *args: Any, **kwargs: Any) -> list[Any]:
         encodings: list[Any] = self._backend.encode_batch_fast(texts, *args, **kwargs)
         if _in_thread.check_length is not None:
-            # The texts of a batch belong to one prompt here: SGLang 0.5.23 tokenizes a long prompt in parts.
+            # The texts of a batch belong to one prompt here: SGLang tokenizes a long prompt in parts.
             _in_thread.check_length(sum(map(len, encodings)))
         return encodings
 

@@ -4,7 +4,7 @@ Other packages import SGLang too: `server` and `worker` subclass it, and most fe
 
 * the contract: `contract` checks at process startup that SGLang has every name that the seam tables declare, for all
   packages, and `state` lists what happens to each request field, message type and route at a failover;
-* everything that differs between release lines (`adapter`, with `v1_0` and `v0_5`);
+* everything that differs between releases (`adapter`);
 * changes to SGLang: source `patches`, and the `hooks` that `plugin` registers, such as the guards that fail one bad
   request instead of crashing the scheduler (`sampling_guard`, `slow_requests`, `logit_processors`);
 * the pins that give every process of a launch the same model (`hub`, `model_files`);

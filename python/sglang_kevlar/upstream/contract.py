@@ -1,9 +1,9 @@
 """Checks that SGLang still has everything that we rely on.
 
-Each name that we import, call, override or read is a *seam*. ``v1_0/seams_1_0_2.txt`` lists them all and documents the
-syntax; the tables of older releases are diffs against it. If an essential seam has changed, the process does not start
-(`check`). If an optional seam has changed, its feature is disabled (`holds`), so a new release works on its first day.
-A flag, a failed self-check or a crash disables a feature in the same way (`set_switched_off`).
+Each name that we import, call, override or read is a *seam*. ``adapter/seams_1_0_2.txt`` lists them all and documents
+the syntax; the tables of older releases are diffs against it. If an essential seam has changed, the process does not
+start (`check`). If an optional seam has changed, its feature is disabled (`holds`), so a new release works on its first
+day. A flag, a failed self-check or a crash disables a feature in the same way (`set_switched_off`).
 ``scripts/check_upstream.py`` checks the same tables against the source of a release that is not installed.
 """
 

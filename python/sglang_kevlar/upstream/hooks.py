@@ -1,4 +1,4 @@
-"""The hooks that are the same in every release line. Each line's ``hooks_api`` adds its own.
+"""The hooks whose functions are in this package. `adapter.hooks_api` adds its own.
 
 Hooks that only some requests need are in `request_hooks`.
 """
@@ -15,7 +15,6 @@ from sglang_kevlar.upstream import media_features, sampling_guard, slow_requests
 AFTER, AROUND = HookType.AFTER, HookType.AROUND
 RESULTS = "sglang.srt.managers.scheduler_components.batch_result_processor.SchedulerBatchResultProcessor"
 SAMPLER = "sglang.srt.layers.sampler.Sampler"
-SAMPLING_INFO = "sglang.srt.sampling.sampling_batch_info.SamplingBatchInfo"
 
 
 class Hook(NamedTuple):

@@ -30,8 +30,6 @@ _LINES_ON_CPU = {
     "sglang.srt.distributed.parallel_state": ("Setup Custom allreduce failed with ",),
     "sglang.srt.model_executor.model_runner_components.cuda_graph_setup": ("Disable prefill CUDA graph because ",),
 }
-#: The loggers above that have another name in SGLang 0.5.
-_OLD_NAMES = {"sglang.srt.utils.process": "sglang.srt.utils.common"}
 #: On a CPU these loggers warn only of missing kernels.
 _LOGGERS_ON_CPU = ("sglang.kernels.jit.utils.arch",)
 
@@ -53,7 +51,6 @@ def silence() -> None:
     for message in _WARNINGS + (_WARNINGS_ON_CPU if on_cpu else ()):
         warnings.filterwarnings("ignore", message)
     for name, prefixes in (_LINES | (_LINES_ON_CPU if on_cpu else {})).items():
-        for logger_name in {name, _OLD_NAMES.get(name, name)}:
-            logging.getLogger(logger_name).addFilter(_PrefixFilter(prefixes))
+        logging.getLogger(name).addFilter(_PrefixFilter(prefixes))
     for name in _LOGGERS_ON_CPU if on_cpu else ():
         logging.getLogger(name).setLevel(logging.ERROR)

@@ -263,18 +263,23 @@ def install(folder: str) -> None:
 @functools.cache
 def _wrap_readers() -> None:
     from sglang.srt.configs.model_config import ModelConfig
+    from sglang.srt.configs.quant_utils import has_hf_quant_config
+    from sglang.srt.hf_transformers.common import _resolve_local_or_cached_file, get_generation_config
+    from sglang.srt.hf_transformers.config import get_config
+    from sglang.srt.hf_transformers.processor import get_processor
+    from sglang.srt.hf_transformers.tokenizer import get_tokenizer
     from sglang.srt.model_loader.weight_utils import get_quant_config
+    from sglang.srt.parser.conversation import get_model_config
     from sglang.srt.parser.template_manager import TemplateManager
     from transformers.dynamic_module_utils import get_cached_module_file
     from transformers.utils.hub import cached_files
 
-    from sglang_kevlar.upstream.adapter import files_api
-
-    loaders = files_api.get_generation_config, files_api.get_processor, files_api.get_tokenizer
+    loaders = get_generation_config, get_processor, get_tokenizer
+    without_transformers = _resolve_local_or_cached_file, get_model_config, has_hf_quant_config
     # Models and processors also call Transformers themselves, which finds every file with these two functions.
-    for function in (*loaders, *files_api.OTHER_READERS, cached_files, get_cached_module_file):
+    for function in (*loaders, *without_transformers, cached_files, get_cached_module_file):
         replace_everywhere(function.__name__, function, _with_copies(function))
-    replace_everywhere("get_config", files_api.get_config, _with_origin(_with_copies(files_api.get_config)))
+    replace_everywhere("get_config", get_config, _with_origin(_with_copies(get_config)))
     replace_everywhere("get_quant_config", get_quant_config, _with_copy_as_model_path(get_quant_config))
     for method in ("_parse_quant_hf_config", "_find_quant_modelslim_config"):
         setattr(ModelConfig, method, _with_copy_as_model_path(getattr(ModelConfig, method)))

@@ -4,7 +4,7 @@ They are for the few changes that cannot be made by overriding or replacing a fu
 without context (``diff -U0``) under a header::
 
     Why: one line
-    Upstream: 0.5.21
+    Upstream: 1.0.2
     SHA256: sglang/srt/some_file.py 0123...
 
 A running process applies them in memory when it imports a file (``install``). An image build runs ``python -m

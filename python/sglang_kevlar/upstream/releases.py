@@ -9,14 +9,13 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 #: The tested releases, oldest first. The tables of each are diffs against those of the next newer release.
-SUPPORTED = ("0.5.21", "0.5.23", "1.0.1", "1.0.2")
+SUPPORTED = ("1.0.1", "1.0.2")
 #: The release that ``install-engine`` installs unless it is told another.
 DEFAULT = SUPPORTED[-1]
+_INSTALL_COMMAND = f"{sys.executable} -m sglang_kevlar install-engine --sglang {DEFAULT}"
 
 #: the files in ``patches`` that each release needs; an installation that lacks one is broken
 PATCHES = {
-    "0.5.21": ("0001-ollama-last-text.patch", "0002-tool-call-in-one-step.patch"),
-    "0.5.23": ("0001-ollama-last-text.patch", "0002-tool-call-in-one-step.patch"),
     "1.0.1": ("0001-ollama-last-text.patch", "0002-dfly-start.patch"),
     "1.0.2": ("0001-ollama-last-text.patch",),
 }
@@ -36,21 +35,22 @@ def release() -> str:
 
 
 def tested_version() -> str:
-    """The one of `SUPPORTED` whose adapter and tables apply to the installed release.
+    """The one of `SUPPORTED` whose tables apply to the installed release.
 
-    An untested release gets the nearest supported one of its major version, an older one if there is any.
-    `contract.check` says whether those tables still hold. Raises `UpstreamMismatchError` if SGLang is not installed, or
-    is too old.
+    An untested release gets the nearest supported one, an older one if there is any. `contract.check` says whether
+    those tables still hold. Raises `UpstreamMismatchError` if SGLang is not installed, or is too old.
     """
     found = release()
     if found in SUPPORTED:
         return found
-    numbers = _numbers(found)
-    major = min(numbers[0], _numbers(SUPPORTED[-1])[0])
-    candidates = [each for each in SUPPORTED if _numbers(each)[0] == major]
-    if major == 0 and numbers < _numbers(candidates[-1]):
-        raise UpstreamMismatchError(f"SGLang {found} is installed, which is not supported.\n{how_to_install()}")
-    return next((each for each in reversed(candidates) if _numbers(each) <= numbers), candidates[0])
+    if is_too_old():
+        raise UpstreamMismatchError(f"SGLang {found} is too old; upgrade it: {_INSTALL_COMMAND}")
+    return next((each for each in reversed(SUPPORTED) if _numbers(each) <= _numbers(found)), SUPPORTED[0])
+
+
+def is_too_old() -> bool:
+    """Whether the installed release is of an earlier line than the supported ones, such as 0.5."""
+    return _numbers(release())[:2] < _numbers(SUPPORTED[0])[:2]
 
 
 def is_untested() -> bool:
@@ -60,13 +60,7 @@ def is_untested() -> bool:
 
 def how_to_install() -> str:
     """The last line of every message about an unusable SGLang."""
-    command = f"{sys.executable} -m sglang_kevlar install-engine --sglang {DEFAULT}"
-    return f"Supported SGLang releases are {', '.join(SUPPORTED)}. To install one: {command}"
-
-
-def line_of(supported: str) -> str:
-    """The name of the package with the adapter of a supported release, such as ``v1_0``."""
-    return "v" + "_".join(supported.split(".")[:2])
+    return f"Supported SGLang releases are {', '.join(SUPPORTED)}. To install one: {_INSTALL_COMMAND}"
 
 
 def base_of(supported: str) -> str | None:
@@ -77,7 +71,7 @@ def base_of(supported: str) -> str | None:
 def table_text(kind: str, supported: str) -> str:
     """One table of a supported release. ``kind`` is ``seams``, ``flags`` or ``state``."""
     name = f"{kind}_{supported.replace('.', '_')}.txt"
-    return Path(__file__).with_name(line_of(supported)).joinpath(name).read_text(encoding="utf-8")
+    return Path(__file__).with_name("adapter").joinpath(name).read_text(encoding="utf-8")
 
 
 def _numbers(name: str) -> list[int]:

@@ -1,33 +1,28 @@
-"""Keeps SGLang before 1.0.2 from running a model's own code without ``--trust-remote-code``.
+"""Keeps SGLang 1.0.1 from running a model's own code without ``--trust-remote-code``.
 
-Those releases import the classes that a model's ``auto_map`` names, whatever the flag says: when they fall back to
-Transformers' implementation of a model, and when they build a processor that Transformers could not load.
+That release imports the classes that a model's ``auto_map`` names, whatever the flag says: when it falls back to
+Transformers' implementation of a model, and when it builds a processor that Transformers could not load.
 """
 
 from __future__ import annotations
 
 import functools
-import sys
 from collections.abc import Callable
 from typing import Any
 
-from sglang_kevlar.upstream.releases import tested_version
-
-_AFFECTED_RELEASES = ("0.5.21", "0.5.23", "1.0.1")
+from sglang_kevlar.upstream.adapter import is_1_0_1
 
 
 @functools.cache
 def guard() -> None:
     """Call this before the process reads a model."""
-    if tested_version() not in _AFFECTED_RELEASES:
+    if not is_1_0_1():
         return
+    from sglang.srt.hf_transformers import processor
     from sglang.srt.model_loader import utils
 
-    from sglang_kevlar.upstream.adapter import files_api
-
     utils.resolve_transformers_arch = _guarded_fallback(utils.resolve_transformers_arch)
-    processors: Any = sys.modules[files_api.get_processor.__module__]
-    processors._build_processor_manually = _guarded_processor(processors._build_processor_manually)
+    processor._build_processor_manually = _guarded_processor(processor._build_processor_manually)
 
 
 def _guarded_fallback(resolve: Callable[..., Any]) -> Callable[..., Any]:

@@ -8,7 +8,7 @@ Here such a row samples an arbitrary token, which is replaced by a marker in the
 tokens, so all ranks and pipeline stages see it at the same position, and abort the request there.
 
 Nothing here synchronizes with a GPU. Each step launches two kernels (`sampling_kernel`), one of which reads the logits
-once. The hooks that differ between release lines are in each line's ``hooks_api``.
+once. `adapter.hooks_api` has the hooks into SGLang's sampler.
 """
 
 from __future__ import annotations
@@ -110,16 +110,13 @@ def kernels() -> ModuleType:
 # --- in the result
 
 
-def mark_results(model_worker: Any, when_sampled: Callable[[Any, Callable[[Any], None]], None]) -> None:
-    """Wrap ``model_worker`` so that its results carry a marker for each row without a valid token.
-
-    ``when_sampled`` is the function of `scheduler_api`.
-    """
+def mark_results(model_worker: Any) -> None:
+    """Wrap ``model_worker`` so that its results carry a marker for each row without a valid token."""
     forward = model_worker.forward_batch_generation
 
     def forward_and_mark(*args: Any, **options: Any) -> Any:
         result = forward(*args, **options)
-        when_sampled(result, _mark)
+        _mark(result)
         return result
 
     model_worker.forward_batch_generation = forward_and_mark

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
-from sglang_kevlar.upstream.adapter import flags_api
+from sglang_kevlar.upstream.adapter import removed_options
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
@@ -40,7 +40,7 @@ def flags_of(server_args: ServerArgs) -> list[str]:
     parser = _Parser(add_help=False)
     kind.add_cli_args(parser)
     flags = [flag for action in parser._actions for flag in _flags(action, server_args)]
-    flags = flags_api.translate(given := flags, {}).argv
+    flags = removed_options.translate(given := flags, {}).argv
     parsed = kind.from_cli_args(parser.parse_args(flags))
     translated = {
         action.dest for action in parser._actions for flag in {*given} ^ {*flags} if _belongs_to(flag, action)
@@ -78,7 +78,7 @@ def flags_of_keywords(arguments: Mapping[str, Any]) -> tuple[list[str], dict[str
     """The flags for these arguments of SGLang's ``Engine``, and the arguments for which it has none."""
     from sglang.srt.server_args import ServerArgs
 
-    arguments = flags_api.current_keywords(arguments)
+    arguments = removed_options.current_keywords(arguments)
     flags, unknown = flags_for(ServerArgs, arguments)
     parser = _Parser(add_help=False)
     ServerArgs.add_cli_args(parser)

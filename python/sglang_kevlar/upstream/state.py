@@ -1,7 +1,7 @@
 """Lists how each piece of SGLang's per-request state, each message type and each route is handled at a failover.
 
-``v1_0/state_1_0_2.txt`` lists them, and the tables of older releases add what only those have. They also say whether a
-batch limit may split a prompt that uses a field, and what a restart does to the state that a route leaves in a rank.
+``adapter/state_1_0_2.txt`` lists them, and the tables of older releases add what only those have. They also say whether
+a batch limit may split a prompt that uses a field, and what a restart does to the state that a route leaves in a rank.
 Whatever is not listed fails closed: ``scripts/check_upstream.py`` names it, and a server never treats it as safe.
 """
 

@@ -9,7 +9,6 @@ from sglang.srt.configs.model_config import ModelConfig
 
 from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.runtime.launcher.plugins import ResolvedLaunch
-from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.weights.daemons import support
 
 #: those of SGLang's default loader
@@ -25,7 +24,7 @@ def restart_outlook(plan: LaunchPlan, launch: ResolvedLaunch) -> str:
     is_copyable = is_plain and not view.enable_eplb and support.has_plain_quantization(model)
     if is_copyable and plan.shares_weights:
         return "A restart maps the weights from shared memory"
-    if is_copyable and plan.keeps_on_device and not plan.reforms and not flags_api.has_fp4_experts(model):
+    if is_copyable and plan.keeps_on_device and not plan.reforms and not model.is_fp4_experts:
         return "A restart finds the weights in GPU memory, unless SGLang replaces tensors after loading"
     restart = "A restart"
     if plan.reforms:

@@ -82,7 +82,7 @@ def _install_for_trainers(app: FastAPI, admin: WeightsAdmin) -> None:
     base = str(manager.server_args.model_path)
 
     async def post_process_weights(body: PostProcess) -> Response:
-        """SGLang 0.5.23 does the same when an update begins, and when it ends."""
+        """SGLang does the same when an update begins, and when it ends."""
         done, message = True, "Success"
         if body.restore_weights_before_load:
             done, message = await manager.begin_weight_update(BeginWeightUpdateReqInput())

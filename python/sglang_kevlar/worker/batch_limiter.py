@@ -11,10 +11,11 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 from sglang.srt.managers.min_free_slots_delayer import MinFreeSlotsDelayer, resolve_min_free_slots
+from sglang.srt.managers.scheduler_components.prefill_admission import AddReqResult
 from sglang.srt.runtime_context import get_parallel, get_schedule
 
 from sglang_kevlar.core.batch_sizes import BatchRecord, BatchRules, BatchSize
-from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
+from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.whole_prompts import SplitRules
 
 #: the grid of the kernels for recurrent states
@@ -155,13 +156,13 @@ def _limited_adder(budget: _Budget, base: type) -> type:
             with self._launch_chunk():
                 result = super().add_one_req(req, *args, **options)
             # Where the result is more than a verdict, SGLang checks the budget itself before the next request.
-            return self.budget_state() if result is scheduler_api.AddReqResult.CONTINUE else result
+            return self.budget_state() if result is AddReqResult.CONTINUE else result
 
         def _needs_launch_chunk(self, req: Any) -> bool:
             return self._withheld > 0 and not budget.split_rules.may_split(req)
 
         def _fits(self, req: Any) -> bool:
-            cached = kv_api.cached_prefix(req)
+            cached = req.prefix_len
             tokens = self.ceil_paged_tokens(len(req.full_untruncated_fill_ids) - cached)
             return bool(tokens + min(cached, _REPLAYED_TOKENS) <= self.rem_chunk_tokens)
 
@@ -183,7 +184,7 @@ def _fewer_requests(scheduler: Any, requests: int) -> Iterator[None]:
         return int(min(allocatable(running_bs, *args, **kwargs), requests - running_bs))
 
     scheduler.get_num_allocatable_reqs = get_num_allocatable_reqs
-    if delayer is not None and requests < scheduler_api.admission_cap(scheduler):
+    if delayer is not None and requests < scheduler.get_admission_cap():
         scheduler.min_free_slots_delayer = _delayer_for(delayer, requests, scheduler.spec_algorithm.is_dflash_family())
     try:
         yield

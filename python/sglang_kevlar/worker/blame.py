@@ -21,7 +21,7 @@ _CODE = {
     "persistent-kv": ("kv.persistent.",),
     "forced-decode": ("worker.forced_decode",),
     "sampling-kernel": ("upstream.sampling_kernel",),
-    "sampling-guard": ("upstream.sampling_", "upstream.v1_0.hooks_api", "upstream.v0_5.hooks_api"),
+    "sampling-guard": ("upstream.sampling_", "upstream.adapter.hooks_api"),
 }
 #: These call SGLang only for their own ends. Other modules also wrap SGLang's functions, whose errors are SGLang's.
 _CALLERS = (".connector", ".self_check")

@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch
+from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
 from sglang_kevlar.upstream.adapter import kv_api, scheduler_api
@@ -83,14 +84,11 @@ class ForcedDecode:
             return
         forward = self._worker.forward_batch_generation
 
-        def force(result: Any) -> None:
+        def forward_and_force(*args: Any, **kwargs: Any) -> Any:
+            result = forward(*args, **kwargs)
             _force_tokens(result.next_token_ids, known)
             if (unmarked := unmarked_tokens(result)) is not None:
                 _force_tokens(unmarked, known)
-
-        def forward_and_force(*args: Any, **kwargs: Any) -> Any:
-            result = forward(*args, **kwargs)
-            scheduler_api.when_sampled(result, force)
             return result
 
         self._worker.forward_batch_generation = forward_and_force
@@ -144,7 +142,7 @@ def _force_tokens(sampled: torch.Tensor | None, known: torch.Tensor) -> None:
     sampled[rows] = tokens.to(sampled.dtype)
 
 
-class ForcedOutputStreamer(scheduler_api.OutputStreamer):  # type: ignore[misc]
+class ForcedOutputStreamer(SchedulerOutputStreamer):  # type: ignore[misc]
     """SGLang's output streamer, which sends nothing for a request while its delivered tokens are decoded again."""
 
     forced: ForcedDecode | None = None
@@ -154,7 +152,7 @@ class ForcedOutputStreamer(scheduler_api.OutputStreamer):  # type: ignore[misc]
             reqs = [req for req in reqs if not _suppress_forced_output(req)]
             if not reqs:
                 return
-        scheduler_api.OutputStreamer.stream_output(self, reqs, return_logprob, skip_req)
+        SchedulerOutputStreamer.stream_output(self, reqs, return_logprob, skip_req)
 
 
 def _suppress_forced_output(req: Req) -> bool:

@@ -3,7 +3,7 @@
 * **Prompts as embeddings** (``input_embeds``). SGLang rounds them to bfloat16, which fails in models of another dtype.
   It also mixes up the prompts of a batch if one has embeddings and another has tokens. Overrides for single tokens work
   well, so here each token of such a prompt gets an override.
-* **LoRA adapters** (`worker.adapter_check`), and **client sessions** on SGLang 0.5.
+* **LoRA adapters** (`worker.adapter_check`).
 """
 
 from __future__ import annotations
@@ -19,12 +19,10 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput
 from sglang.srt.model_executor import model_runner
 
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.adapter import scheduler_api
 
 
 def install() -> None:
     """Call this before the model is loaded."""
-    scheduler_api.guard_sessions()
     if contract.holds("adapter-check"):
         from sglang_kevlar.worker.adapter_check import CheckedLoRAManager
 

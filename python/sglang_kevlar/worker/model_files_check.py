@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.core.causes import OutdatedLaunchError
-from sglang_kevlar.upstream import adapter, model_files
+from sglang_kevlar.upstream import model_files
 
 logger = logging.getLogger(__name__)
 
@@ -122,11 +122,15 @@ def _parts(flags: Flags) -> list[_Part]:
 
 
 def _load_config(folder: str, flags: Flags) -> Any:
-    return adapter.files_api.get_config(folder, trust_remote_code=flags.trust_remote_code)
+    from sglang.srt.hf_transformers.config import get_config
+
+    return get_config(folder, trust_remote_code=flags.trust_remote_code)
 
 
 def _load_generation_settings(folder: str, flags: Flags) -> dict[str, Any]:
-    generation = adapter.files_api.get_generation_config(folder, trust_remote_code=flags.trust_remote_code)
+    from sglang.srt.hf_transformers.common import get_generation_config
+
+    generation = get_generation_config(folder, trust_remote_code=flags.trust_remote_code)
     return {} if generation is None else generation.to_diff_dict()
 
 
@@ -151,8 +155,10 @@ def _stop_tokens(folder: str, flags: Flags) -> object:
 
 
 def _load_tokenizer(path: str, flags: Flags) -> Any:
+    from sglang.srt.hf_transformers.tokenizer import get_tokenizer
+
     options = {"tokenizer_mode": flags.tokenizer_mode, "trust_remote_code": flags.trust_remote_code}
-    return adapter.files_api.get_tokenizer(path, **options)
+    return get_tokenizer(path, **options)
 
 
 def _tokenizer(path: str, flags: Flags) -> object:
@@ -170,7 +176,9 @@ def _template(path: str, flags: Flags) -> object:
 
 
 def _processor(folder: str, flags: Flags) -> object:
-    processor = adapter.files_api.get_processor(folder, trust_remote_code=flags.trust_remote_code)
+    from sglang.srt.hf_transformers.processor import get_processor
+
+    processor = get_processor(folder, trust_remote_code=flags.trust_remote_code)
     return _settings(json.loads(processor.to_json_string()))
 
 

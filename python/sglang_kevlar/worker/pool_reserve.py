@@ -1,6 +1,6 @@
 """Keeps a request with ``ignore_eos`` whose output fills the KV pool from waiting for ever, with all behind it.
 
-SGLang 1.0 lowers an output limit to what its empty pool holds. To start such a request, it asks for one more token.
+SGLang lowers an output limit to what its empty pool holds. To start such a request, it asks for one more token.
 """
 
 from __future__ import annotations

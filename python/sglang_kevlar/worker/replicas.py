@@ -18,7 +18,6 @@ from sglang.srt.managers.scheduler_components import kv_events_publisher, load_p
 from sglang.srt.runtime_context import get_context, get_parallel
 
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.upstream.adapter import scheduler_api
 
 
 def port_offset(attn_dp_size: int, attn_dp_rank: int, dp_rank: int | None) -> int:
@@ -33,7 +32,7 @@ for _module in (kv_events_publisher, load_publisher):
 @contextmanager
 def as_replica(group: int, groups: int) -> Iterator[None]:
     """Publishers that are created in this context take this worker group for DP replica ``group`` of ``groups``."""
-    with get_parallel().override(**{"dp_rank": group, scheduler_api.REPLICA_COUNT: groups}):
+    with get_parallel().override(dp_rank=group, num_dp_ranks=groups):
         yield
 
 

@@ -1,6 +1,6 @@
 """SGLang's scheduler with failover support: it resumes other groups' requests, writes heartbeats and guards its input.
 
-This is the only subclass of SGLang's scheduler, apart from the adapter of the release line. Features join through the
+This is the only subclass of SGLang's scheduler, apart from its base in `scheduler_api`. Features join through the
 hooks in `worker.interfaces`. The methods are in the order in which SGLang calls them.
 """
 
@@ -32,6 +32,7 @@ from sglang.srt.managers.scheduler_pp_mixin import _pp_can_skip_output_comm
 from sglang.srt.managers.utils import GenerationBatchResult
 from sglang.srt.runtime_context import get_exec, get_parallel, get_schedule, get_serving
 from sglang.srt.server_args import PortArgs, ServerArgs
+from sglang.srt.utils.common import TypeBasedDispatcher
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRecord, BatchSize
@@ -56,7 +57,7 @@ from sglang_kevlar.core.step_times import hardware_name
 from sglang_kevlar.runtime.bootstrap import describe
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.adapter import flags_api, kv_api, scheduler_api
+from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.upstream.profiler_spans import record_only_while_profiling
 from sglang_kevlar.upstream.request_hooks import add_stop_hooks
 from sglang_kevlar.upstream.sampling_guard import check_parameters, has_kernels, mark_results, watch_for_markers
@@ -293,7 +294,7 @@ class KevlarScheduler(_Base):
         self._later_stage = parallel.pp_rank > 0
         self._dp_size = parallel.attn_dp_size
         if contract.holds("sampling-guard") and not self.is_reused:  # the model worker is wrapped already
-            mark_results(self.active_worker, scheduler_api.when_sampled)
+            mark_results(self.active_worker)
         flags = {name: getattr(get_schedule(), name) for name in QUEUE_FLAG_NAMES}
         self._queue_rules = QueueRules.from_flags(flags, self._dp_size)
         if contract.holds("streams-first"):
@@ -348,11 +349,9 @@ class KevlarScheduler(_Base):
         # Only the first rank receives messages. With DP attention, SGLang connects the first rank of each DP rank, and
         # these would take messages from each other. So the others get addresses to which nothing is sent.
         suffix = f".part{get_parallel().attn_dp_rank}" if get_parallel().attn_dp_rank else ""
-        inputs = {field: getattr(port_args, field) + suffix for field in flags_api.SCHEDULER_INPUTS}
-        super().init_ipc_channels(dataclasses.replace(port_args, **inputs), *args)
+        address = port_args.scheduler_input_ipc_name + suffix
+        super().init_ipc_channels(dataclasses.replace(port_args, scheduler_input_ipc_name=address), *args)
         channels: Any = self.ipc_channels  # type: ignore[has-type]
-        to_detokenizer = scheduler_api.ToDetokenizer(channels.send_to_detokenizer.socket)
-        channels = dataclasses.replace(channels, send_to_detokenizer=to_detokenizer)
         for plugin in self._all_plugins:
             channels = plugin.wrap_channels(channels)
         self.ipc_channels = channels
@@ -399,7 +398,7 @@ class KevlarScheduler(_Base):
         for feature in (*self._all_connectors, *self._all_plugins):
             for kind, handler in feature.handlers().items():
                 handlers[kind].append(handler)
-        dispatch = scheduler_api.TypeBasedDispatcher(
+        dispatch = TypeBasedDispatcher(
             [(kind, each[0] if len(each) == 1 else partial(_call_all, each)) for kind, each in handlers.items()]
         )
         dispatch += self._request_dispatcher  # adds SGLang's handlers for the types that have none yet
@@ -540,7 +539,7 @@ class KevlarScheduler(_Base):
             self.load_snapshot_writer.close()
         channels = self.ipc_channels
         sockets = [
-            *scheduler_api.input_sockets(self),
+            channels.recv_from_tokenizer,
             channels.send_to_tokenizer.socket,
             channels.send_to_detokenizer.socket,
             channels.send_metrics_from_scheduler,
@@ -918,7 +917,7 @@ class KevlarScheduler(_Base):
             if "kevlar_started" not in req.__dict__:
                 req.kevlar_started = True
                 context = req.__dict__.pop("kevlar_resumed_context", None)
-                recomputed = 0 if context is None else context - kv_api.cached_prefix(req)
+                recomputed = 0 if context is None else context - req.prefix_len
                 report = self._send_started(req, recomputed, is_repeated=False)
                 if context is not None:
                     self.ipc_channels.send_to_detokenizer.send_output(report, req)

@@ -10,14 +10,14 @@ from sglang_kevlar.runtime.launcher import engine_environment
 engine_environment.prepare([])
 print(os.environ["CUDA_HOME"])
 os.environ["FLASHINFER_CUDA_ARCH_LIST"] = "9.0a"
+from unittest import mock
+
 import torch
 from flashinfer.sampling import get_sampling_module
 from sglang.kernels.ops.communication import all_reduce
 from sglang.kernels.ops.layernorm.norm import _jit_qknorm_module
 
-from sglang_kevlar.upstream.adapter import flags_api
-
-with flags_api.compiling_for(9, 0):
+with mock.patch("torch.cuda.get_device_capability", return_value=(9, 0)):
     print(_jit_qknorm_module(128, torch.bfloat16))
     # This kernel is linked with the driver's library, which cannot be loaded without a GPU.
     try:

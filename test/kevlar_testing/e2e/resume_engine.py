@@ -24,9 +24,9 @@ from sglang.srt.managers import scheduler as upstream_scheduler  # noqa: E402
 from sglang.srt.managers.detokenizer_manager import run_detokenizer_process  # noqa: E402
 from sglang.srt.managers.io_struct import TokenizedGenerateReqInput  # noqa: E402
 from sglang.srt.managers.scheduler import run_scheduler_process  # noqa: E402
+from sglang.srt.utils.common import TypeBasedDispatcher  # noqa: E402
 
 from sglang_kevlar.core.resume_state import ResumeState  # noqa: E402
-from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
 from sglang_kevlar.worker.messages import StartedReqOutput, as_resumed, register_wire_types  # noqa: E402
 
 
@@ -70,7 +70,7 @@ def run_detokenizer(*args: Any, **kwargs: Any) -> None:
         def init_request_dispatcher(self) -> None:
             super().init_request_dispatcher()
             # `ResumeEngine.recomputed` needs only the first report of a start.
-            self._request_dispatcher += scheduler_api.TypeBasedDispatcher([(StartedReqOutput, lambda _: None)])
+            self._request_dispatcher += TypeBasedDispatcher([(StartedReqOutput, lambda _: None)])
 
     register_wire_types()
     run_detokenizer_process(*args, Detokenizer, **kwargs)
@@ -109,9 +109,7 @@ class ResumeEngine(Engine):
         self.recomputed: list[int] = []
         self._dispatch = self.tokenizer_manager._dispatch_to_scheduler
         self.tokenizer_manager._dispatch_to_scheduler = self._dispatch_resumed
-        self.tokenizer_manager._result_dispatcher += scheduler_api.TypeBasedDispatcher(
-            [(StartedReqOutput, self._on_started)]
-        )
+        self.tokenizer_manager._result_dispatcher += TypeBasedDispatcher([(StartedReqOutput, self._on_started)])
 
     def _on_started(self, report: StartedReqOutput) -> None:
         if report.recomputed_tokens:  # 0 is a request that was not resumed

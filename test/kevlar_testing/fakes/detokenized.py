@@ -23,7 +23,6 @@ from tokenizers import decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from kevlar_testing.fakes.frontend_fakes import tokenized
-from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.config.cli import KevlarArgs
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.server.in_flight import SglangRequest
@@ -70,10 +69,7 @@ def detokenizer(kind: type[DetokenizerManager], tokenizer: Any, one_by_one: bool
     made = kind.__new__(kind)
     made.tokenizer = tokenizer
     made.vocab_size = len(tokenizer)
-    if IS_0_5:
-        made.decode_status = detokenizer_manager.LimitedCapacityDict(capacity=1 << 16)
-    else:
-        made.detokenize_state_table = detokenizer_manager.DetokenizeStateTable(capacity=1 << 16)
+    made.detokenize_state_table = detokenizer_manager.DetokenizeStateTable(capacity=1 << 16)
     made.disable_tokenizer_batch_decode = one_by_one
     made.is_tool_call_parser_gpt_oss = False
     made.tool_close_token_ids = ()
@@ -122,11 +118,10 @@ def _accumulator() -> _GenerationStreamAccumulator:
         default_stream_interval=1, default_force_stream_interval=1 << 62, current_weight_version=None,
         get_cached_tokens_details=lambda req: None, is_request_level_customized_info_key=lambda key: False,
     )  # fmt: skip
-    if not IS_0_5:
-        from sglang.srt.managers.scheduler_components.output_streamer import OutputSink
+    from sglang.srt.managers.scheduler_components.output_streamer import OutputSink
 
-        (stats,) = outputs_api.usage_fields([(0, 0, 0)])["request_stats"]
-        values |= {"output_sink": OutputSink.DETOKENIZER, "build_request_stats": lambda req: stats}
+    (stats,) = outputs_api.usage_fields([(0, 0, 0)])["request_stats"]
+    values |= {"output_sink": OutputSink.DETOKENIZER, "build_request_stats": lambda req: stats}
     return _GenerationStreamAccumulator(**{name: value for name, value in values.items() if name in fields})
 
 

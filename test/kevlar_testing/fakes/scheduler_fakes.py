@@ -5,8 +5,6 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from kevlar_testing.release_lines import IS_0_5
-
 
 class TextRequest(SimpleNamespace):
     """Stands in for a ``Req`` without images. Like a ``Req``, it equals only itself."""
@@ -21,8 +19,6 @@ class TextRequest(SimpleNamespace):
 
 def queue_of(*reqs: Any) -> Any:
     """A queue of the kind that the scheduler has."""
-    if IS_0_5:
-        return list(reqs)
     from sglang.srt.managers.scheduler_components.request_list import IndexedReqList, ListKind
 
     queue = IndexedReqList(ListKind.WAITING)
@@ -31,10 +27,7 @@ def queue_of(*reqs: Any) -> Any:
 
 
 def enqueue(queue: Any, req: Any) -> None:
-    if IS_0_5:
-        queue.append(req)
-    else:
-        queue._join([req])
+    queue._join([req])
 
 
 def idle_worker() -> Any:

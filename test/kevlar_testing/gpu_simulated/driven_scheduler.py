@@ -18,7 +18,6 @@ from sglang.srt.managers.io_struct import BatchTokenIDOutput, TokenizedGenerateR
 from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang.srt.server_args import PortArgs, ServerArgs
 
-from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.kv.common.keys import KeyChain, block_tokens, root_key
 from sglang_kevlar.kv.replication.blocks import pack
@@ -286,7 +285,7 @@ class DrivenScheduler(KevlarScheduler):
             yield arrived
             for _ in range(APART - 1):
                 yield []
-        while (self.result_queue if IS_0_5 else len(self.inflight_steps)) or not self.is_fully_idle():
+        while len(self.inflight_steps) or not self.is_fully_idle():
             yield []
 
     def moved(self, request: TokenizedGenerateReqInput, delivered: list[int]) -> list[Any]:

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from kevlar_testing.fakes.frontend_fakes import AbortReq, BatchStrOutput, str_batch, tokenized, tokens_of
-from kevlar_testing.release_lines import IS_0_5, IS_BEFORE_1_0_2
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2
 from sglang_kevlar.cluster import batches, wire
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.resume_state import ResumeState
@@ -54,12 +54,10 @@ def test_pickled_fields_are_refused_in_both_directions() -> None:
     with pytest.raises(wire.NotEncodableError, match="customized_info"):
         wire.encode(batch)
     pickled = io_struct.PickleWrapper(pickle.dumps("x"))
-    for field in ["customized_info", "time_stats"] if IS_0_5 else ["customized_info"]:
-        batch = str_batch(("r", [7], "x", None))
-        setattr(batch, field, pickled)
-        # From 1.0.2 on, the field's type admits no pickle.
-        with pytest.raises(wire.NotEncodableError, match=field if IS_BEFORE_1_0_2 else "Expected `object"):
-            wire.decode_output(msgspec.msgpack.Encoder(enc_hook=wire.enc_hook).encode(batch))
+    batch.customized_info = pickled
+    # From 1.0.2 on, the field's type admits no pickle.
+    with pytest.raises(wire.NotEncodableError, match="customized_info" if IS_BEFORE_1_0_2 else "Expected `object"):
+        wire.decode_output(msgspec.msgpack.Encoder(enc_hook=wire.enc_hook).encode(batch))
     for payload in (msgspec.msgpack.encode(pickled), pickle.dumps(tokenized("r", [1])), b"", b"\xc1"):
         for decode in (wire.decode_request, wire.decode_output):
             with pytest.raises(wire.NotEncodableError):

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kevlar_testing.release_lines import only_on
 from sglang_kevlar.config import removed_flags
-from sglang_kevlar.upstream.translation import CannotTranslateError
-from sglang_kevlar.upstream.v1_0 import removed_options
-from sglang_kevlar.upstream.v1_0.removed_options import translate
+from sglang_kevlar.upstream.adapter import removed_options
+from sglang_kevlar.upstream.adapter.removed_options import CannotTranslateError, translate
 
-on_1_0 = only_on("v1_0", "SGLang 0.5 still has these options")
 DSA = "--dsa-paged-mqa-logits-backend"
 
 
@@ -71,11 +68,10 @@ def test_removed_variables_get_their_successors(environment, argv, variables):
 
 @pytest.mark.parametrize("line", ["--enable-pdmux", "--moe-runner-backend triton_kernel", "--schedule-policy=priority"])
 def test_an_option_without_a_successor_is_refused_with_a_remedy(line):
-    with pytest.raises(CannotTranslateError, match=r"was removed in SGLang 1\.0.*SGLANG_VERSION=0\.5\.23"):
+    with pytest.raises(CannotTranslateError, match=r"was removed in SGLang 1\.0.*behind the router"):
         translate(line.split(), {})
 
 
-@on_1_0
 def test_a_config_file_is_translated_too_with_one_warning(tmp_path, capsys):
     file = tmp_path / "server.yaml"
     file.write_text("disable-cuda-graph: true\ntool-call-parser: qwen25\nport: 1\n")
@@ -87,7 +83,6 @@ def test_a_config_file_is_translated_too_with_one_warning(tmp_path, capsys):
     assert "--tool-call-parser=qwen25 -> --tool-call-parser qwen" in warning
 
 
-@on_1_0
 def test_every_option_that_sglang_removed_is_translated_or_refused():
     from sglang.srt.arg_groups.choices import REMOVED_CHOICES
     from sglang.srt.environ import REMOVED_ENVS
@@ -101,7 +96,6 @@ def test_every_option_that_sglang_removed_is_translated_or_refused():
         assert translate([], {name: "1"}).variables[name] is None
 
 
-@on_1_0
 def test_sglang_accepts_every_successor():
     import argparse
 

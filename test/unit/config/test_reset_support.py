@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kevlar_testing.release_lines import IS_0_5, NOT_APPLICABLE, needs_1_0_2
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -16,7 +16,6 @@ from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
 from sglang_kevlar.config.reset_support import why_no_reset  # noqa: E402
 
 
-@pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}a reset needs SGLang 1.0")
 @pytest.mark.parametrize(
     ("flag", "expected"),
     [("enable_lora", ""), ("enable_unified_memory", "it does not support --enable-unified-memory")],

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kevlar_testing.release_lines import IS_BEFORE_1_0_2, needs_1_0_2, only_on
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2, needs_1_0_2
 from sglang_cpu import torchvision_shim
 from sglang_kevlar import recommended
 from sglang_kevlar.config import support_matrix
@@ -23,7 +23,7 @@ from sglang_kevlar.config.support_table import (
     SERVED,
 )
 from sglang_kevlar.runtime.launcher import prepare
-from sglang_kevlar.upstream.adapter import flags_api
+from sglang_kevlar.upstream.adapter import flags_api, removed_options
 from sglang_kevlar.upstream.releases import SUPPORTED
 
 ROOT = Path(__file__).parents[3]
@@ -80,14 +80,15 @@ def test_the_tables_name_only_existing_flags_by_their_real_spelling(server_args_
 
 
 def test_a_field_list_stored_as_a_diff_adds_and_removes_fields():
-    older, newer = (support_matrix.fields_of(version) for version in ("0.5.21", "0.5.23"))
-    assert {"attn_dp_size", "enable_watermark"} <= newer - older
-    assert "cuda_graph_tc_compiler" in older - newer
+    older, newer = (support_matrix.fields_of(version) for version in ("1.0.1", "1.0.2"))
+    assert "enable_megakernel" in newer - older
+    assert "enable_nvidia_megakernel" in older - newer
 
 
-def test_every_flag_that_a_later_version_removed_has_a_row():
-    older, newer = (support_matrix.fields_of(version) for version in ("0.5.21", "0.5.23"))
-    assert {row.field for row in DROPPED} == older - newer
+def test_every_flag_that_a_later_version_removed_is_translated():
+    older, newer = (support_matrix.fields_of(version) for version in ("1.0.1", "1.0.2"))
+    assert set(map(support_matrix.option, older - newer)) == set(removed_options._SWITCHES_SINCE_1_0_2)
+    assert not {row.field for row in DROPPED} & (older | newer)
 
 
 def test_a_flag_that_the_installed_version_lacks_is_not_queried(monkeypatch):
@@ -106,7 +107,6 @@ def test_defaults_are_not_refused(defaults):
     [
         ("nnodes", 2, "--nnodes 2:"),
         ("disaggregation_mode", "prefill", "--disaggregation-mode prefill:"),
-        pytest.param("smg_grpc_mode", True, "--smg-grpc-mode:", marks=only_on("v0_5", "since removed")),
         ("grpc_port", 5000, "--grpc-port 5000:"),
         ("ep_join_mode", "scale", "--elastic-ep-join-mode scale:"),
         ("encoder_only", True, "--encoder-only:"),
@@ -242,7 +242,5 @@ def test_untested_rows_of_the_table_are_only_expected():
 def test_elastic_ep_is_refused_only_with_dp_attention(server_args_class):
     elastic = {"model_path": "m", "elastic_ep_backend": "mooncake"}
     prepare._check_supported(server_args_class(**elastic), None)
-    has_size = "attn_dp_size" in support_matrix.known_fields()
-    dp_attention = {"attn_dp_size": 2} if has_size else {"enable_dp_attention": True, "dp_size": 2}
     with pytest.raises(prepare.LaunchRefusedError, match=r"mooncake with DP attention.*router"):
-        prepare._check_supported(server_args_class(**elastic, **dp_attention), None)
+        prepare._check_supported(server_args_class(**elastic, attn_dp_size=2), None)

@@ -7,27 +7,23 @@ from types import SimpleNamespace
 
 import pytest
 
-from kevlar_testing.release_lines import skip_module_unless
-
-skip_module_unless("v1_0", "checkpoints need SGLang 1.0")
-
-from kevlar_testing.real_checkpoints import (  # noqa: E402
+from kevlar_testing.real_checkpoints import (
     DEEPSEEK_V4_PRO,
     GEMMA_4_31B,
     GPT_OSS_120B,
     QWEN3_8_27B,
     HybridReplica,
 )
-from kevlar_testing.real_geometry import LINK_BYTES_PER_S  # noqa: E402
+from kevlar_testing.real_geometry import LINK_BYTES_PER_S
 
 # isort: split
-from sglang.srt.runtime_context import get_context, get_parallel  # noqa: E402
+from sglang.srt.runtime_context import get_context, get_parallel
 
-from kevlar_testing import kv_pools  # noqa: E402
-from kevlar_testing.real_geometry import _DECODE  # noqa: E402
-from sglang_kevlar.kv.replication.description import Slots  # noqa: E402
-from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
-from sglang_kevlar.kv.replication.pools import describe_pool  # noqa: E402
+from kevlar_testing import kv_pools
+from kevlar_testing.real_geometry import _DECODE
+from sglang_kevlar.kv.replication.description import Slots
+from sglang_kevlar.kv.replication.pool_rows import PoolRows
+from sglang_kevlar.kv.replication.pools import describe_pool
 
 pytestmark = pytest.mark.gate
 

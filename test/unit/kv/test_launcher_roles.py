@@ -41,7 +41,6 @@ def decided(
 
 @pytest.fixture(autouse=True)
 def with_mooncake(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(roles.flags_api, "TRANSFERS_KV", True)
     monkeypatch.setattr(transport, "require", lambda name: None)
 
 

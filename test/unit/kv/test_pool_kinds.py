@@ -16,25 +16,22 @@ from typing import Any
 import pytest
 import torch
 
-from kevlar_testing.release_lines import IS_BEFORE_1_0_2, needs_1_0_2, skip_module_unless
-
-skip_module_unless("v1_0", "SGLang 0.5 does not describe its pools")
-
-from kevlar_testing import kv_pools  # noqa: E402
-from kevlar_testing.kv_pools import POOLS, Context, contents, randomize  # noqa: E402
+from kevlar_testing import kv_pools
+from kevlar_testing.kv_pools import POOLS, Context, contents, randomize
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2, needs_1_0_2
 
 # isort: split
-from sglang.srt.mem_cache import memory_pool  # noqa: E402
-from sglang.srt.runtime_context import get_context, get_exec, get_parallel  # noqa: E402
-from sglang.srt.speculative.spec_info import SpeculativeAlgorithm  # noqa: E402
+from sglang.srt.mem_cache import memory_pool
+from sglang.srt.runtime_context import get_context, get_exec, get_parallel
+from sglang.srt.speculative.spec_info import SpeculativeAlgorithm
 
-from sglang_kevlar.kv.replication import pool_parts, support, undescribed  # noqa: E402
-from sglang_kevlar.kv.replication.blocks import pack  # noqa: E402
-from sglang_kevlar.kv.replication.copy_kernel import CopyKernel  # noqa: E402
-from sglang_kevlar.kv.replication.description import Description, Slots  # noqa: E402
-from sglang_kevlar.kv.replication.pool_rows import PoolRows  # noqa: E402
-from sglang_kevlar.kv.replication.pools import describe, describe_pool, draft_pool  # noqa: E402
-from sglang_kevlar.upstream.adapter import kv_api  # noqa: E402
+from sglang_kevlar.kv.replication import pool_parts, support, undescribed
+from sglang_kevlar.kv.replication.blocks import pack
+from sglang_kevlar.kv.replication.copy_kernel import CopyKernel
+from sglang_kevlar.kv.replication.description import Description, Slots
+from sglang_kevlar.kv.replication.pool_rows import PoolRows
+from sglang_kevlar.kv.replication.pools import describe, describe_pool, draft_pool
+from sglang_kevlar.upstream.adapter import kv_api
 
 pytestmark = pytest.mark.gate
 

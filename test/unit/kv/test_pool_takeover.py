@@ -13,7 +13,6 @@ import pytest
 import torch
 
 from kevlar_testing.fakes.scheduler_fakes import TextRequest
-from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -22,7 +21,6 @@ from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator, TokenToK
 from sglang.srt.mem_cache.base_prefix_cache import EvictParams, MatchPrefixParams  # noqa: E402
 from sglang.srt.mem_cache.cache_init_params import CacheInitParams  # noqa: E402
 from sglang.srt.mem_cache.radix_cache import RadixKey  # noqa: E402
-from sglang.srt.mem_cache.unified_cache.components import ComponentType  # noqa: E402
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache  # noqa: E402
 
 from sglang_kevlar.kv.persistent.memory import PoolMemory  # noqa: E402
@@ -37,8 +35,6 @@ NAMESPACES = [Namespace("weights", None, None), Namespace("weights", None, "salt
 
 
 def full_attention_only() -> dict[str, Any]:
-    if IS_0_5:
-        return {"tree_components": (ComponentType.FULL,)}
     from sglang.srt.mem_cache.kv.plan import TREE_TOKEN, TreeSlot
 
     return {"tree_slots": (TreeSlot(component="FULL", family=TREE_TOKEN),)}

@@ -17,7 +17,7 @@ VIT_GRAPHS, HOST_STATES = {"SGLANG_VIT_ENABLE_CUDA_GRAPH": "True"}, {"SGLANG_OPT
     ("setup", "ran_end_to_end"),
     [
         (Setup(pools=PLAIN, flags={"attention_backend": "fa3", "mamba_radix_cache_strategy": "no_buffer"}), True),
-        (Setup(pools=PLAIN, environment=VIT_GRAPHS | HOST_STATES, describes_pools=False), True),
+        (Setup(pools=PLAIN, environment=VIT_GRAPHS | HOST_STATES), True),
         (Setup(pools=HYBRID, flags={"speculative_algorithm": "dspark", "kv_cache_dtype": "fp8_e4m3"}), True),
         (Setup(pools=("HybridLinearKVPool", "DSATokenToKVPool"), flags={"attention_backend": "dsa"}), False),
         (Setup(pools=("DeepSeekV4TokenToKVPool",), flags={"attn_dp_size": 8}), False),
@@ -32,7 +32,6 @@ def test_a_listed_setup_is_replicated(setup: Setup, ran_end_to_end: bool) -> Non
     [
         (Setup(pools=("SdsaTokenToKVPool", *PLAIN)), "SdsaTokenToKVPool"),
         (Setup(pools=("SWAKVPool", "MHATokenToKVPoolMXFP8")), "MXFP8"),
-        (Setup(pools=HYBRID, describes_pools=False), "needs SGLang 1.0"),
         (Setup(pools=("SWAKVPool", *PLAIN), architecture="Step5ForCausalLM"), "index keys in its attention backend"),
         (Setup(pools=PLAIN, is_generation=False), "does not generate"),
         (Setup(pools=PLAIN, is_encoder_decoder=True), "encoder"),
@@ -78,5 +77,5 @@ def test_a_flag_that_rules_out_replication_is_named(flags: dict[str, object], re
 
 def test_sglang_has_each_flag_that_the_decision_reads() -> None:
     """A flag that was renamed would count as off."""
-    table = resources.files("sglang_kevlar.upstream.v1_0").joinpath("flags_1_0_2.txt").read_text()
+    table = resources.files("sglang_kevlar.upstream.adapter").joinpath("flags_1_0_2.txt").read_text()
     assert set(FLAGS) <= set(re.findall(r"\w+", table))

@@ -16,7 +16,6 @@ import torch
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  (before sglang)
 from kevlar_testing.real_promotion import radix_tree
-from kevlar_testing.release_lines import NOT_APPLICABLE
 from sglang_kevlar.kv.common import insertion
 from sglang_kevlar.kv.common.keys import KeyChain, root_key
 from sglang_kevlar.kv.messages import CopyKvEarlyReq, ShadowPlanReq
@@ -34,7 +33,6 @@ from sglang_kevlar.kv.replication.rank import RankShadow
 from sglang_kevlar.kv.replication.sender import ShadowSender
 from sglang_kevlar.kv.replication.store import ShadowStore
 from sglang_kevlar.kv.transport import checksum
-from sglang_kevlar.upstream.adapter import kv_api
 
 from kevlar_testing.fakes.frontend_fakes import AbortReq, tokenized  # isort: skip
 from sglang.srt.managers.io_struct import FlushCacheReqInput  # isort: skip
@@ -459,10 +457,6 @@ class IdleReplica(FullPool):
         return [self.lookups.cached_blocks(array("q", each), (None, None)) for each in contexts]
 
 
-needs_leaf_eviction = pytest.mark.skipif(not kv_api.CAN_EVICT_LEAVES, reason=f"{NOT_APPLICABLE}SGLang chooses alone")
-
-
-@needs_leaf_eviction
 @pytest.mark.parametrize("backend", ["rust", "python"])
 def test_kv_that_was_promoted_ahead_is_evicted_before_older_prefixes(monkeypatch, backend):
     monkeypatch.setenv("SGLANG_UNIFIED_RADIX_TREE_CORE_BACKEND", backend)
@@ -479,7 +473,6 @@ def test_kv_that_was_promoted_ahead_is_evicted_before_older_prefixes(monkeypatch
     assert world.promoter.free_tokens() == 12 * BLOCK and "_evict_components" not in vars(world.tree)
 
 
-@needs_leaf_eviction
 @pytest.mark.parametrize("backend", ["rust", "python"])
 @pytest.mark.parametrize("use", ["running", "finished"])
 def test_kv_that_was_promoted_ahead_counts_as_any_prefix_once_a_request_has_used_it(monkeypatch, backend, use):

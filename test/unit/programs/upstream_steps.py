@@ -170,28 +170,13 @@ def print_tool_calls() -> None:
 
 
 def print_untrusted_processor_error() -> None:
-    from sglang_kevlar.upstream.adapter import files_api
+    from sglang.srt import hf_transformers
 
-    build = sys.modules[files_api.get_processor.__module__]._build_processor_manually
+    build = hf_transformers.processor._build_processor_manually
     try:
         build("/no/such/model", SimpleNamespace(auto_map={"AutoProcessor": "own.Own"}), False, None)
     except ValueError as error:
         print(str(error).replace("\n", " "))
-
-
-def print_endless_parser_error() -> None:
-    from sglang.srt.entrypoints.openai.protocol import Function, Tool
-    from sglang.srt.function_call.core_types import StreamingParseResult, ToolCallItem
-    from sglang.srt.function_call.function_call_parser import FunctionCallParser
-
-    tools = [Tool(type="function", function=Function(name="one"))]
-    parser = FunctionCallParser(tools=tools, tool_call_parser="qwen")
-    again = StreamingParseResult(calls=[ToolCallItem(tool_index=0, name="one", parameters="")])
-    parser.detector.parse_streaming_increment = lambda *_: again
-    try:
-        parser.parse_stream_end()
-    except ValueError as error:
-        print(error)
 
 
 for step in sys.argv[1:]:

@@ -7,11 +7,8 @@ from typing import Any
 
 import pytest
 
-from kevlar_testing.release_lines import IS_0_5, NOT_APPLICABLE
 from sglang_cpu import torchvision_shim
 
-if IS_0_5:
-    pytest.skip(f"{NOT_APPLICABLE}a reset needs SGLang 1.0", allow_module_level=True)
 torchvision_shim.install()
 
 from sglang.srt.managers.io_struct import (  # noqa: E402

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from kevlar_testing.plugins.tiers import NOT_APPLICABLE
 from kevlar_testing.release_lines import needs_1_0_2
 from sglang_cpu import torchvision_shim
 
@@ -15,7 +14,6 @@ torchvision_shim.install()
 
 import torch  # noqa: E402
 from sglang.srt.distributed import bootstrap  # noqa: E402
-from sglang.srt.environ import envs  # noqa: E402
 from sglang.srt.model_executor import model_runner  # noqa: E402
 
 from sglang_kevlar.rank_reuse import communicators, retained_model  # noqa: E402
@@ -68,11 +66,7 @@ def test_features_that_block_on_a_crashed_rank_outside_nccl_must_be_off(field: s
     [
         ("TORCH_DISTRIBUTED_DEBUG", "DETAIL"),
         ("SGLANG_PP_SKIP_PURE_CHUNKED_OUTPUT_COMM", "1"),
-        pytest.param(
-            LATE_SIZING,
-            "1",
-            marks=pytest.mark.skipif(not hasattr(envs, LATE_SIZING), reason=NOT_APPLICABLE + "SGLang 0.5.21"),
-        ),
+        (LATE_SIZING, "1"),
     ],
 )
 def test_environment_variables_that_prevent_leaving_an_epoch_are_named(

@@ -16,7 +16,7 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from kevlar_testing.fakes.detokenized import detokenizer
 from kevlar_testing.fakes.frontend_fakes import SamplingParams, tokenized
-from kevlar_testing.release_lines import IS_0_5, IS_BEFORE_1_0_2, needs_1_0_2
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2, needs_1_0_2
 from sglang_kevlar.core.resume_state import ResumeState
 from sglang_kevlar.router.shared.text import StopRegexes
 from sglang_kevlar.router.token_mode.resume.continuation import Segment
@@ -66,19 +66,13 @@ def server(tokenizer, prompt: list[int], tokens: list[int], size: int = 1) -> li
     for at, ids in enumerate(events):
         batch = SimpleNamespace(rids=["r"], finished_reasons=[{"type": "length"} if at == len(events) - 1 else None])
         flags = {"no_stop_trim": False, "skip_special_tokens": True, "spaces_between_special_tokens": True}
-        if IS_0_5:
-            batch.decoded_texts, batch.read_offsets = [""], [len(context)]
-            batch.decode_ids = [[*context, *ids] if at == 0 else ids]
-            vars(batch).update({name: [value] for name, value in flags.items()})
-            texts += plain._decode_batch_token_id_output(batch)
-        else:
-            from sglang.srt.managers.incremental_detokenize import DetokenizeHeader
+        from sglang.srt.managers.incremental_detokenize import DetokenizeHeader
 
-            header = DetokenizeHeader(prompt_tail_ids=array("q", context), http_worker_ipc=None, **flags)
-            batch.detokenize_headers, batch.beam_search_output = [header if at == 0 else None], None
-            batch.completion_tokens = [at * size + len(ids)]
-            vars(batch).update(outputs_api.token_fields([ids]))
-            texts += plain._decode_batch_token_id_output(batch, plain._update_detokenize_states(batch))
+        header = DetokenizeHeader(prompt_tail_ids=array("q", context), http_worker_ipc=None, **flags)
+        batch.detokenize_headers, batch.beam_search_output = [header if at == 0 else None], None
+        batch.completion_tokens = [at * size + len(ids)]
+        vars(batch).update(outputs_api.token_fields([ids]))
+        texts += plain._decode_batch_token_id_output(batch, plain._update_detokenize_states(batch))
     return texts
 
 

@@ -80,17 +80,18 @@ def test_changed_setting_affects_only_the_requests_that_depend_on_it() -> None:
 @pytest.mark.io
 async def test_release_mismatch_names_the_install_command() -> None:
     assert release.mismatch("1.0.1", {"version": "1.0.1+cu130"}) == ""
-    assert "install-engine --sglang 0.5.23" in release.mismatch("1.0.1", {"version": "0.5.23"})
+    assert "install-engine --sglang 1.0.2" in release.mismatch("1.0.1", {"version": "1.0.2"})
+    assert "a router can match 1.0.1, 1.0.2" in release.mismatch("1.0.1", {"version": "0.5.23"})
     assert "Rust server" in release.mismatch("1.0.1", {"version": "1.0.1", "frontend": "rust"})
 
     async def check() -> list[str]:
-        worker = await StandIn(info={"version": "0.5.23"}).start()
+        worker = await StandIn(info={"version": "1.0.2"}).start()
         lines = await asyncio.to_thread(release.check, "1.0.1", KevlarArgs(worker_urls=(worker.url,)), None)
         await worker.die()
         return lines
 
     (line,) = await check()
-    assert "install-engine --sglang 0.5.23" in line
+    assert "install-engine --sglang 1.0.2" in line
 
 
 @pytest.mark.parametrize(("sizes", "ranks"), [({}, 1), ({"dp_size": 4}, 4), ({"dp_size": 1, "attn_dp_size": 8}, 8)])

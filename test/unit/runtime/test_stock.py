@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from sglang_kevlar.config import cli, flag_errors, given_flags
-from sglang_kevlar.observability import logged_keys
 from sglang_kevlar.runtime import stock
 
 
@@ -71,13 +70,3 @@ def test_dropped_flags_are_named_without_their_values(start, capsys) -> None:
 
     start("--tp 2")
     assert capsys.readouterr().err == ""
-
-
-@pytest.mark.parametrize("key", ["secret", "it's a secret", "'\"\\ secret"])
-def test_the_arguments_that_sglang_0_5_logs_lack_the_keys(key: str, caplog) -> None:
-    arguments = {"port": 1, "api_key": None, "admin_api_key": key, "served_model_name": "m"}
-    logged_keys.hide()
-
-    logging.getLogger(logged_keys.ARGUMENTS_LOGGER).warning(f"server_args={arguments}")
-
-    assert caplog.messages == [f"server_args={arguments | {'admin_api_key': '<redacted>'}}"]

@@ -8,9 +8,8 @@ import pytest
 
 from kevlar_testing.fakes.frontend_fakes import str_batch
 from kevlar_testing.fakes.tokenizer_manager import Client, run, until
-from kevlar_testing.release_lines import only_on
 
-pytestmark = [pytest.mark.gate, only_on("v1_0", "older releases report no spans of weight versions")]
+pytestmark = pytest.mark.gate
 
 TOKENS = [5, 6, 7]
 

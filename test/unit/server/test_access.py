@@ -11,7 +11,6 @@ from starlette.responses import PlainTextResponse
 from starlette.testclient import TestClient
 
 from kevlar_testing.fakes.asgi_exchange import Exchange
-from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.server.access import AccessCheck, AdminRoutes, Keys, Need, is_from_web_page
 from sglang_kevlar.upstream.adapter import http_api
 
@@ -89,14 +88,11 @@ def test_web_pages_are_told_from_programs(headers, is_refused):
 
 
 def test_middleware_that_responds_directly_runs_after_the_key_check():
-    """The router's relay is such a middleware. SGLang 1.0 adds its check before our middleware, and 0.5 after it."""
+    """The router's relay is such a middleware. SGLang adds its check before our middleware."""
     app = FastAPI()
-    if not IS_0_5:
-        http_api.check_keys(app, "key", None)
+    http_api.check_keys(app, "key", None)
     http_api.keep_key_check_outermost(app)
     app.user_middleware.insert(0, Middleware(lambda _: PlainTextResponse("passed through")))
-    if IS_0_5:
-        http_api.check_keys(app, "key", None)
     client = TestClient(app)
     assert client.get("/v1/models").status_code == 401
     assert client.get("/v1/models", headers={"Authorization": "Bearer key"}).text == "passed through"

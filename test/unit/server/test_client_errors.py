@@ -11,13 +11,10 @@ import pytest
 
 from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.upstream_app import MESSAGES, REQUESTS, StubManager, serving
-from kevlar_testing.release_lines import only_on
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 CHAT = REQUESTS["/v1/chat/completions"]
-FUNCTION = {"type": "function", "function": {"name": "f", "parameters": True}}
 JSON = "application/json"
-FIXED = only_on("v0_5", "later releases serve this request")
 
 
 @pytest.fixture(scope="module")
@@ -42,29 +39,14 @@ def post(served: tuple[Any, StubManager], path: str, body: Any, kind: str = JSON
     ("path", "body", "named"),
     [
         *(("/v1/chat/completions", body, f"it has {json.dumps(body)} in a wrong place") for body in (None, [], 5)),
-        pytest.param(
-            "/v1/chat/completions", {**CHAT, "tools": [FUNCTION], "tool_choice": "required"}, "it has true", marks=FIXED
-        ),
         ("/v1/detokenize", {"model": "m", "tokens": {"a": 1}}, "tokens"),
         ("/separate_reasoning", {"text": "a", "reasoning_parser": "nobody's"}, "nobody's"),
         ("/parse_function_call", {"text": "a", "tools": [], "tool_call_parser": "nobody's"}, "nobody's"),
-        pytest.param(
-            "/v1/responses",
-            {"model": "m", "input": "hi", "max_output_tokens": 0},
-            "max_output_tokens must be at least 1",
-            marks=FIXED,
-        ),
     ],
 )
 def test_a_value_that_sglang_cannot_use_is_named_in_the_error(served: Any, path: str, body: Any, named: str) -> None:
     answer = post(served, path, body)
     assert answer.status_code == 400 and named in answer.json()["error"]["message"]
-
-
-@only_on("v0_5", "later releases validate this body themselves")
-def test_a_body_that_is_not_parsed_as_json_gets_an_error_with_the_reason(served: Any) -> None:
-    answer = post(served, "/invocations", CHAT, kind="text/plain")
-    assert answer.status_code == 400 and "Content-Type: application/json" in answer.json()["error"]["message"]
 
 
 def test_smallest_max_output_tokens_values_are_served(served: Any) -> None:

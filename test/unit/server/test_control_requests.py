@@ -13,7 +13,6 @@ import pytest
 from fastapi import HTTPException
 
 from kevlar_testing.fakes.lifecycles import lifecycle
-from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -771,7 +770,7 @@ def test_memory_is_not_released_while_requests_run(monkeypatch: pytest.MonkeyPat
         w.dispatcher.in_flight["a"].ended = True
         task = await begin(release(ReleaseMemoryOccupationReqInput()))
         for group in (0, 1):
-            w.answer(group, ReleaseMemoryOccupationReqOutput(**({} if IS_0_5 else {"success": True, "message": ""})))
+            w.answer(group, ReleaseMemoryOccupationReqOutput(success=True, message=""))
         await task
         assert not w.killed
 

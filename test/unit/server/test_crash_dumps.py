@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 from kevlar_testing.fakes.tokenizer_manager import Client, manager_of, run, until
-from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.membership import GroupLost, HangReported
@@ -85,7 +84,7 @@ def test_a_dump_equals_sglangs_own_and_does_not_suppress_it(manager: Any, folder
         assert written == expected
         assert records[:-1] == expected_records[:-1] and len(records) == 2 * SLICE_REQUESTS + 2
         assert records[-1][:3] == expected_records[-1][:3] and records[-1][1] == {"text": "so far"}
-        assert IS_0_5 or API_KEY.encode() not in ours.read_bytes()
+        assert API_KEY.encode() not in ours.read_bytes()
         await client.leave()
 
     run(manager, test)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import threading
-from collections import UserDict
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,7 +14,6 @@ import pytest
 
 from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.upstream_app import REGULAR_END, StubManager, serving
-from kevlar_testing.release_lines import only_on
 from sglang_kevlar.server import schema_cache, tokenizer_threads
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
@@ -61,9 +59,7 @@ class Manager(StubManager):
         setattr(tokenizer, name, noted)
 
     async def generate_request(self, obj: Any, request: Any = None) -> Any:
-        # For Ollama's chat, SGLang 0.5.21 passes on the tokenizer's whole result.
-        ids = obj.input_ids["input_ids"] if isinstance(obj.input_ids, UserDict) else obj.input_ids
-        self.prompts.append(obj.text or ids)
+        self.prompts.append(obj.text or obj.input_ids)
         async for output in super().generate_request(obj, request):
             yield output
 
@@ -81,7 +77,7 @@ def served(models: Path) -> Iterator[tuple[Any, Manager]]:
     with serving(manager, ResumableStreams(60, 1 << 20)) as app:
         app.state.openai_serving_tokenize = OpenAIServingTokenize(manager, None)
         app.state.openai_serving_detokenize = OpenAIServingDetokenize(manager)
-        # SGLang 0.5.23 reads this attribute before the tokenizer's template.
+        # SGLang reads this attribute before the tokenizer's template.
         app.state.openai_serving_chat.template_manager.python_chat_template = None
         yield app, manager
 
@@ -217,11 +213,6 @@ def test_invalid_tool_schema_is_refused_each_time(served: Any) -> None:
     [
         ("/v1/completions", {"prompt": ["a"] * 200}),
         ("/v1/completions", {"prompt": ["a", "b"], "n": 100}),
-        pytest.param(
-            "/v1/chat/completions",
-            {"messages": [{"role": "user", "content": "a"}], "n": 200},
-            marks=only_on("v0_5", "later releases limit n to 128"),
-        ),
     ],
 )
 def test_a_response_with_many_choices_is_built_in_a_thread(served: Any, path: str, body: Any, fails: bool) -> None:

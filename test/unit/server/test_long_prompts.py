@@ -11,7 +11,6 @@ import fastapi
 import pytest
 
 from kevlar_testing.fakes.tokenizer_manager import Client, run, set_context_length, until
-from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.server import preprocessing, tokenizer_threads
 from sglang_kevlar.server.large_batches import MAX_SUB_REQUESTS
 from sglang_kevlar.server.long_prompts import MAX_CHARS_PER_TOKEN
@@ -126,7 +125,7 @@ def test_a_text_that_cannot_fit_is_truncated_with_auto_truncate(manager: Any) ->
     async def test() -> None:
         client = Client(manager, text=text_of(100_000), rid="cut")
         await until(lambda: "cut" in manager.failover.dispatcher.in_flight)
-        assert len(manager.failover.dispatcher.in_flight["cut"].message.input_ids) == (100 if IS_0_5 else 99)
+        assert len(manager.failover.dispatcher.in_flight["cut"].message.input_ids) == 99
         await client.leave()
 
     run(manager, test)

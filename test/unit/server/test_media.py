@@ -23,7 +23,6 @@ from sglang.srt.managers.schedule_batch import Modality
 from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.frontend_fakes import tokenized
 from kevlar_testing.processes import memfds
-from kevlar_testing.release_lines import from_sglang
 from kevlar_testing.waiting import gone
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.runtime.processes import linux
@@ -33,8 +32,10 @@ from sglang_kevlar.server.media import MediaMemory, for_attempt
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.upstream.media_features import open_features
 
-MultimodalDataItem = from_sglang("MultimodalDataItem")
-MultimodalProcessorOutput = from_sglang("MultimodalProcessorOutput")
+# isort: split
+from sglang.srt.managers.req_types import MultimodalDataItem, MultimodalProcessorOutput
+from sglang.srt.multimodal.media_io import load_audio
+
 MIB = 1 << 20
 
 
@@ -203,7 +204,7 @@ def test_audio_is_resampled_to_16_khz() -> None:
         file.setsampwidth(2)
         file.setframerate(44_100)
         file.writeframes(array("h", [1000] * 2 * 44_100).tobytes())
-    read = from_sglang("load_audio")(recording.getvalue())
+    read = load_audio(recording.getvalue())
     assert read.shape == (16_000,) and abs(read[8_000] - 1000 / 32768) < 1e-3
 
 

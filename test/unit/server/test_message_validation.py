@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from kevlar_testing.fakes.frontend_fakes import tokenized
-from kevlar_testing.release_lines import only_on
 from sglang_kevlar.core.failure import InvalidRequestError
 from sglang_kevlar.server.message_validation import check_message, check_request
 
@@ -25,9 +24,6 @@ def codec(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> st
     return request.param
 
 
-CLAMPED = only_on("v0_5", "later releases clamp top_k")
-
-
 def deep(levels: int) -> Any:
     value: Any = 1
     for _ in range(levels):
@@ -42,8 +38,6 @@ def deep(levels: int) -> Any:
         ({"regex": 5}, "sampling_params.regex"),
         ({"logit_bias": {"1": "much"}}, "sampling_params.logit_bias"),
         ({"custom_params": deep(5000)}, "nested too deeply"),
-        pytest.param({"top_k": 10**30}, "out of range", marks=CLAMPED),
-        pytest.param({"top_k": 2**31}, "sampling_params.top_k: it is out of range", marks=CLAMPED),
         ({"max_new_tokens": None, "min_new_tokens": 2**40}, "sampling_params.min_new_tokens"),
         ({"stop": "\ud800"}, "surrogate"),
     ],

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from kevlar_testing.event_loops import run_with_io
-from kevlar_testing.release_lines import only_on
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.server import thread_pools, tokenizer_threads
 from sglang_kevlar.server.tokenizer_threads import ThreadLocalTokenizer, TokenizerThreads, finished
@@ -183,7 +182,6 @@ def test_texts_that_never_return_hold_neither_the_threads_nor_their_capacity(mon
         returns.set()
 
 
-@only_on("v1_0", "older releases do not encode a prompt in segments")
 def test_prompt_segments_are_encoded_in_a_thread(tokenizer: Any) -> None:
     from sglang.srt.entrypoints.openai.parallel_prompt_encode import _segment_encoder_for, encode_prompt_segments
 

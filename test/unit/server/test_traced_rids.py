@@ -9,7 +9,6 @@ import pytest
 from sglang.srt.managers.io_struct import EmbeddingReqInput
 
 from kevlar_testing.fakes.scripted_pod import scripted_pod
-from kevlar_testing.release_lines import only_on
 from sglang_kevlar.core.journal import WIRE_SEPARATOR
 from sglang_kevlar.core.traced_rids import as_client_knows_it
 from sglang_kevlar.server.request_ids import traced_rid
@@ -41,7 +40,6 @@ def test_the_logged_rid_is_the_responses_id_or_else_its_header(models: Path, tmp
             assert logged == response["id"], path
 
 
-@only_on("v1_0", "SGLang 0.5 takes no single rid for a batch of embeddings")
 @pytest.mark.parametrize(("text", "logged"), [("a", [HEADER]), (["a", "b"], [f"{HEADER}_0", f"{HEADER}_1"])])
 def test_embeddings_are_logged_under_the_header(text: str | list[str], logged: list[str]) -> None:
     request = EmbeddingReqInput(text=text, rid=traced_rid("/v1/embeddings", [(b"x-request-id", HEADER.encode())]))

@@ -19,14 +19,12 @@ import msgspec
 import pytest
 import uvloop
 from fastapi import HTTPException
-from sglang.srt.managers import io_struct
 from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
 from sglang.srt.utils.auth import AuthLevel
 
 from kevlar_testing.fakes.actor_world import World, play
 from kevlar_testing.fakes.frontend_fakes import plan, str_batch, tokenized, tokens_of
 from kevlar_testing.fakes.lifecycles import lifecycle
-from kevlar_testing.release_lines import IS_0_5, only_on
 from sglang_kevlar.config import frontend_count
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.journal import Journal, frontend_of, wire_prefix_of
@@ -41,7 +39,7 @@ from sglang_kevlar.streams.shared_port.forwarding import Forwarding, RouteTable
 from sglang_kevlar.streams.shared_port.frontends import SharedPortFrontends
 from sglang_kevlar.streams.shared_port.output_demux import parts_of
 from sglang_kevlar.streams.shared_port.poison import FileTrialLock
-from sglang_kevlar.upstream.adapter import outputs_api, scheduler_api
+from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.weights.admin import WeightsAdmin
 from sglang_kevlar.weights.update_log import UpdateLog
 
@@ -93,10 +91,7 @@ def test_the_verdict_of_another_frontend_clears_the_suspects_and_refuses_retries
 def test_each_frontend_gets_its_rows(whole: bool) -> None:
     """A batch that cannot be split goes to all of its frontends, which ignore the others' rows."""
     batch = str_batch(*((f"~{owner}~r", [owner], "t", None) for owner in (0, 1, 0)))
-    if IS_0_5:
-        batch.time_stats = io_struct.wrap_as_pickle(["a", "b", "c"])
-    else:
-        batch.request_stats = ["a", "b", "c"]  # each with its timings
+    batch.request_stats = ["a", "b", "c"]  # each with its timings
     if whole:
         batch.customized_info = {"x": [1, 2, 3]}
     parts = parts_of(batch, [frontend_of(rid) for rid in batch.rids])
@@ -104,32 +99,19 @@ def test_each_frontend_gets_its_rows(whole: bool) -> None:
     assert {owner: [tokens[0] for tokens in tokens_of(part)] for owner, part in parts.items()} == rows
     times = {0: ["a", "c"], 1: ["b"]} if not whole else {0: ["a", "b", "c"], 1: ["a", "b", "c"]}
     for owner, part in parts.items():
-        assert (io_struct.unwrap_from_pickle(part.time_stats) if IS_0_5 else part.request_stats) == times[owner]
+        assert part.request_stats == times[owner]
     assert parts_of(batch, [1, 1, 1]) == {1: batch}
     assert isinstance(outputs_api.tokens(batch, 0), array)
-
-
-@only_on("v0_5", "later releases send timings only with the last output")
-def test_empty_time_stats_are_not_sent() -> None:
-    sent: list[Any] = []
-    sender = scheduler_api.ToDetokenizer(SimpleNamespace(send_pyobj=lambda batch, **_: sent.append(batch)))
-    empty, measured = (SimpleNamespace(enable_metrics=on, has_timing_data=False) for on in (False, True))
-    for times, expected in (([empty, empty], None), ([empty, measured], [empty, measured])):
-        batch = str_batch(("a", [1], "t", None), ("b", [1], "t", None))
-        batch.time_stats = times
-        sender.send_output(batch)
-        assert sent.pop().time_stats == expected
 
 
 def test_route_table_assigns_each_path_to_its_frontend(monkeypatch: pytest.MonkeyPatch) -> None:
     levels: dict[str, AuthLevel] = {}
 
     def route(path: str, level: AuthLevel = AuthLevel.NORMAL) -> Any:
-        if not IS_0_5:
-            monkeypatch.setattr("sglang.srt.utils.auth.AUTH_LEVELS", levels)
-            levels[path] = level
+        monkeypatch.setattr("sglang.srt.utils.auth.AUTH_LEVELS", levels)
+        levels[path] = level
         pattern = re.compile(f"^{re.sub('{.*?}', '[^/]+', path)}$")
-        return SimpleNamespace(path=path, path_regex=pattern, endpoint=SimpleNamespace(_auth_level=level))
+        return SimpleNamespace(path=path, path_regex=pattern)
 
     operators = ("/flush_cache", "/abort_request", "/kevlar/groups/{group}/drain")
     routes = [route("/generate"), *(route(path, AuthLevel.ADMIN_OPTIONAL) for path in operators)]

@@ -12,12 +12,11 @@ import pytest
 import kevlar_testing
 from kevlar_testing import recommended_models, warm
 from kevlar_testing.paths import UNIT_PROGRAMS
-from kevlar_testing.release_lines import only_on
 from sglang_kevlar import recommended
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.features import dry_run
 
-pytestmark = [pytest.mark.gate, only_on("v1_0", "SGLang 0.5 lacks the models, and its pools are not predicted")]
+pytestmark = pytest.mark.gate
 
 #: GigaChat's resolved flags are hard to save, and MiniMax's pool depends on the GPU.
 SOME = ("GigaChat4", "MiniMax-M3.1-Flash", "Step-5-Preview", "Flint-40B")

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from kevlar_testing.fakes.frontend_fakes import plan
-from kevlar_testing.release_lines import needs_1_0_2, only_on
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_kevlar.config.cli import engine_flags
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.engine import Engine
@@ -68,7 +68,6 @@ def test_cpu_tensors_are_serialized_by_value_so_that_every_group_can_read_them(m
         ({"data_parallel_rank": None}, None),
     ],
 )
-@only_on("v1_0", "SGLang 0.5 has the argument")
 async def test_generate_takes_the_data_parallel_rank_of_sglang_0_5(method: str, given: dict, rank: int | None) -> None:
     class RoutedError(Exception):
         pass

@@ -10,12 +10,12 @@ import numpy
 import pytest
 from PIL import Image
 
-from kevlar_testing.release_lines import from_sglang
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
 
 from sglang.srt.managers.io_struct import GenerateReqInput, PauseGenerationReqInput  # noqa: E402
+from sglang.srt.multimodal.media_io import load_image  # noqa: E402
 
 from kevlar_testing.event_loops import run_virtual  # noqa: E402
 from sglang_kevlar.rollouts.engine_over_http import EngineOverHttp  # noqa: E402
@@ -50,7 +50,7 @@ def test_a_request_has_only_the_given_fields_and_no_rid() -> None:
 
     ((path, body),) = asked(call)
     (image,) = body.pop("image_data")
-    assert numpy.array_equal(numpy.asarray(from_sglang("load_image")(image)[0]), numpy.asarray(picture))
+    assert numpy.array_equal(numpy.asarray(load_image(image)[0]), numpy.asarray(picture))
     assert (path, body) == ("/generate", {"input_ids": [1, 2], "return_logprob": True, "logprob_start_len": 0})
 
 

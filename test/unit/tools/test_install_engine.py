@@ -36,7 +36,7 @@ def test_the_cuda_extra_allows_supported_and_newer_sglang_releases() -> None:
     extras = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     sglang, *others = extras["cuda"]
     assert others == pins.cuda_wanted(pins.default_version())[1:]
-    releases = ["0.5.20", "0.5.22", *SUPPORTED, "9.0.0"]
+    releases = ["0.5.23", *SUPPORTED, "9.0.0"]
     assert list(Requirement(sglang).specifier.filter(releases)) == [*SUPPORTED, "9.0.0"]
 
 
@@ -162,5 +162,6 @@ def test_packages_for_cuda_are_pinned_like_those_for_a_cpu(version: str) -> None
 
 
 def test_a_cpu_build_of_pytorch_does_not_satisfy_the_cuda_pin() -> None:
-    (torch,) = (Requirement(pin) for pin in pins.cuda_pins("0.5.21") if pin.startswith("torch=="))
-    assert torch.specifier.contains("2.13.0") and not torch.specifier.contains("2.13.0+cpu")
+    (torch,) = (Requirement(pin) for pin in pins.cuda_pins(DEFAULT) if pin.startswith("torch=="))
+    (pinned,) = (each.version for each in torch.specifier if each.operator == "==")
+    assert torch.specifier.contains(pinned) and not torch.specifier.contains(f"{pinned}+cpu")

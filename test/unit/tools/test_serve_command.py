@@ -13,13 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from kevlar_testing.release_lines import needs_1_0_2, only_on
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_kevlar import launch_server, serve_command
-from sglang_kevlar.upstream.adapter import flags_api
+from sglang_kevlar.upstream.adapter import cookbook, is_1_0_1
 
 pytestmark = pytest.mark.gate
-
-on_1_0 = only_on("v1_0", "SGLang 0.5 has no cookbook and no serve backends")
 
 
 @pytest.fixture
@@ -28,7 +26,7 @@ def dry_run(monkeypatch, capsys):
     monkeypatch.setattr(os, "environ", dict(os.environ, MINE="kept"))
     monkeypatch.setattr(launch_server, "run", lambda flags: 0)  # it would ask the model hub
     recipe = (["--model-path", "org/model", "--tp", "8"], {"NEW": "1", "MINE": "theirs"})
-    monkeypatch.setattr(flags_api, "cookbook_command", lambda model: recipe if model == "org/model" else None)
+    monkeypatch.setattr(cookbook, "command_for", lambda model: recipe if model == "org/model" else None)
 
     def run(*argv):
         assert serve_command.run([*argv, "--dry-run"]) == 0
@@ -50,10 +48,7 @@ def test_other_commands_get_no_cookbook_flags(dry_run, argv):
     assert shlex.split(printed.out)[2:] == serve_command.launch_flags(argv) and not printed.err
 
 
-@on_1_0
 def test_the_cookbook_is_read_for_simulated_gpus(monkeypatch, capsys):
-    from sglang_kevlar.upstream.v1_0 import cookbook, is_1_0_1
-
     guide = import_module("sglang.cli.interactive" if is_1_0_1() else "sglang.cli.guide")
     recipes = Path(find_spec("sglang").origin).parent / "cli/_commands"
     model = next(
@@ -74,8 +69,6 @@ def test_the_cookbook_is_read_for_simulated_gpus(monkeypatch, capsys):
 def test_a_short_name_becomes_the_model_that_sglang_would_serve(monkeypatch, capsys, gpus):
     from sglang.cli import guide
 
-    from sglang_kevlar.upstream.v1_0 import cookbook
-
     def command_for(name):
         assert cookbook._may_be_short_name(name)
         cookbook._print_command(name)
@@ -87,7 +80,6 @@ def test_a_short_name_becomes_the_model_that_sglang_would_serve(monkeypatch, cap
     assert command_for("gpt2") is None
 
 
-@on_1_0
 def test_sglang_serve_hands_over_to_our_backend():
     command = [Path(sys.executable).with_name("sglang"), "serve", "org/model", "--model-type", "kevlar", "--version"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120)

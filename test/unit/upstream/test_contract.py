@@ -16,10 +16,8 @@ import pytest
 import torch
 
 from kevlar_testing import warm
-from kevlar_testing.plugins.tiers import NOT_APPLICABLE
-from kevlar_testing.release_lines import IS_0_5, LINE
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.upstream import adapter, contract, releases, state
+from sglang_kevlar.upstream import contract, releases, state
 from sglang_kevlar.upstream.contract import InstalledSource, Seam, judge
 from sglang_kevlar.upstream.releases import SUPPORTED, UpstreamMismatchError
 from source_tree import SourceTree
@@ -32,11 +30,9 @@ torchvision_shim.install()
 
 SOURCES = Path(__file__).parents[3] / "python"
 SEAMS = contract.declarations(releases.tested_version())
-#: One adapter has the code for all releases of its line.
-SEAMS_OF_LINE = [seam for each in SUPPORTED if releases.line_of(each) == LINE for seam in contract.declarations(each)]
-ADAPTERS = {releases.line_of(version) for version in SUPPORTED}
-#: our source files that run with the installed SGLang
-FILES = [file for file in sorted(SOURCES.rglob("*.py")) if file.parent.name not in ADAPTERS - {LINE}]
+#: The adapter has the code for all releases.
+ALL_SEAMS = [seam for each in SUPPORTED for seam in contract.declarations(each)]
+FILES = sorted(SOURCES.rglob("*.py"))
 
 MOVED = textwrap.dedent(
     """
@@ -176,9 +172,6 @@ def install_release(monkeypatch):
 @pytest.mark.parametrize(
     ("found", "tested"),
     [
-        ("0.5.24", "0.5.23"),
-        ("0.5.23.post1", "0.5.23"),
-        ("0.10.0rc1", "0.5.23"),
         ("1.0.0.dev2+g1234", "1.0.1"),
         ("1.0.1.post1", "1.0.1"),
         ("1.0.2+cu130", "1.0.2"),
@@ -198,10 +191,10 @@ def test_an_untested_release_is_checked_against_the_nearest_supported_one(monkey
     assert ", ".join(SUPPORTED) in str(e.value) and f"install-engine --sglang {releases.DEFAULT}" in str(e.value)
 
 
-@pytest.mark.parametrize("found", ["0.5.20", "0.5.22", "0.5.21.post1", "0.0.0"])
+@pytest.mark.parametrize("found", ["0.5.21", "0.5.23.post1", "0.10.0rc1", "0.0.0"])
 def test_an_unsupported_older_version_is_refused_by_name(install_release, found):
     install_release(found)
-    with pytest.raises(UpstreamMismatchError, match=f"SGLang {found} is installed"):
+    with pytest.raises(UpstreamMismatchError, match=f"SGLang {found} is too old"):
         contract.check("rank")
 
 
@@ -268,33 +261,6 @@ def test_all_state_of_the_installed_version_is_listed(tree):
     assert state.unlisted_attributes() == []
 
 
-def public_names(file):
-    """What a module defines or exports, with the parameters of its functions."""
-    names = {}
-    for node in ast.parse(file.read_text()).body:
-        if isinstance(node, ast.FunctionDef):
-            names[node.name] = len(node.args.args)
-        elif isinstance(node, ast.ClassDef):
-            names[node.name] = None
-        elif isinstance(node, ast.Assign | ast.AnnAssign):
-            targets = [ast.unparse(each) for each in (node.targets if isinstance(node, ast.Assign) else [node.target])]
-            names = dict.fromkeys(ast.literal_eval(node.value) if targets == ["__all__"] else targets) | names
-    return {name: parameters for name, parameters in names.items() if not name.startswith("_") and "." not in name}
-
-
-@pytest.mark.parametrize("api", adapter.__all__)
-def test_every_adapter_has_the_names_of_the_newest(api):
-    importlib.import_module(f"sglang_kevlar.upstream.{LINE}.{api}")
-    files = {line: SOURCES / "sglang_kevlar/upstream" / line / f"{api}.py" for line in ADAPTERS}
-    newest = public_names(files[releases.line_of(SUPPORTED[-1])])
-    for line, file in files.items():
-        names = public_names(file)
-        assert newest.keys() - names.keys() == set(), line
-        assert [
-            name for name, count in newest.items() if None not in (count, names[name]) and count != names[name]
-        ] == []
-
-
 def imports_of_sglang():
     """(file, module, name) of every import of SGLang in our packages, wherever it stands."""
     for file in FILES:
@@ -306,8 +272,8 @@ def imports_of_sglang():
 
 
 def test_every_import_of_sglang_is_declared():
-    modules = {seam.module for seam in SEAMS_OF_LINE}
-    targets = {seam.target for seam in SEAMS_OF_LINE} | {seam.target.rpartition(".")[0] for seam in SEAMS_OF_LINE}
+    modules = {seam.module for seam in ALL_SEAMS}
+    targets = {seam.target for seam in ALL_SEAMS} | {seam.target.rpartition(".")[0] for seam in ALL_SEAMS}
     undeclared = [
         f"{file}: from {module} import {name}"
         for file, module, name in imports_of_sglang()
@@ -332,7 +298,7 @@ def overrides_of_sglang():
         for base in cls.bases:
             found = imports.get((module, ast.unparse(base)), (module, ast.unparse(base)))
             if isinstance(base, ast.Attribute) and (owner := imports.get((module, ast.unparse(base.value)))):
-                home = ".".join(owner).replace(".adapter.", f".{LINE}.")
+                home = ".".join(owner)
                 found = imports.get((home, base.attr), (home, base.attr))
             if found[0].startswith("sglang."):
                 yield found
@@ -393,9 +359,9 @@ def reads_with_default(files):
                 yield file.name, name.value if isinstance(name, ast.Constant) else f"<{ast.unparse(owner)}>"
 
 
-def test_only_adapters_read_sglangs_attributes_with_a_default():
+def test_only_the_adapter_reads_sglangs_attributes_with_a_default():
     """Otherwise SGLang could rename the attribute, and we would silently read the default."""
-    reads = reads_with_default(file for file in FILES if file.parent.name not in ADAPTERS)
+    reads = reads_with_default(file for file in FILES if file.parent.name != "adapter")
     ours = ("__", "kevlar_", "sglang_cpu_")
     found = {(file, name) for file, name in reads if name not in NOT_OF_SGLANG and not name.startswith(ours)}
     # The table of request fields has those of all APIs. test_request_fields.py compares it with each release's.
@@ -408,10 +374,10 @@ def test_only_upstream_tells_releases_apart_by_their_fields():
     assert [file.name for file in others if asks_for_field.search(file.read_text())] == []
 
 
-def test_attributes_that_the_newest_adapter_reads_with_a_default_are_declared_seams():
+def test_attributes_that_the_adapter_reads_with_a_default_are_declared_seams():
     seams = contract.declarations(SUPPORTED[-1])
     declared = {name for seam in seams for name in (seam.name.rpartition(".")[2], *seam.fields, *seam.passes)}
-    reads = reads_with_default(SOURCES.glob(f"sglang_kevlar/upstream/{releases.line_of(SUPPORTED[-1])}/*.py"))
+    reads = reads_with_default(SOURCES.glob("sglang_kevlar/upstream/adapter/*.py"))
     # test_pool_kinds.py finds the names of `kv_api.TRAITS` in SGLang.
     assert [(file, name) for file, name in reads if name not in declared | NOT_OF_SGLANG] == [("kv_api.py", "<owner>")]
 
@@ -441,7 +407,6 @@ def attributes_in(file):
             yield owner.rpartition(".")[2].lstrip("_"), node.attr
 
 
-@pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}only the newest release has a complete table")
 def test_every_attribute_of_sglang_that_the_kv_code_reads_is_declared():
     """Otherwise a renamed field would pass the startup contract, and crash a rank in the middle of a request."""
     srt = Path(importlib.import_module("sglang").__file__).with_name("srt")

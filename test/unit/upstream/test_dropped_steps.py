@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from kevlar_testing.release_lines import IS_0_5, NOT_APPLICABLE
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -15,7 +14,6 @@ torchvision_shim.install()
 from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
 
 
-@pytest.mark.skipif(IS_0_5, reason=f"{NOT_APPLICABLE}the pool of SGLang 0.5 has no record of passes")
 @pytest.mark.parametrize("is_launch_interrupted", [False, True])
 def test_the_pool_expects_no_result_of_a_dropped_step(is_launch_interrupted: bool) -> None:
     from sglang.srt.mem_cache.kv.alloc.forward_steps import ForwardSteps

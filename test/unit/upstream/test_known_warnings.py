@@ -11,10 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kevlar_testing.plugins.tiers import NOT_APPLICABLE
-from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.upstream import known_warnings
-from sglang_kevlar.upstream.releases import tested_version
 
 pytestmark = pytest.mark.gate
 
@@ -27,10 +24,8 @@ LINES = [
 ]
 
 
-@pytest.mark.skipif(tested_version() == "0.5.21", reason=NOT_APPLICABLE + "this release logs from other modules")
 @pytest.mark.parametrize(("name", "line"), LINES)
 def test_each_suppressed_line_exists_in_sglang(name: str, line: str) -> None:
-    name = known_warnings._OLD_NAMES.get(name, name) if IS_0_5 else name
     sglang = find_spec("sglang")
     assert sglang is not None and sglang.submodule_search_locations is not None
     source = Path(sglang.submodule_search_locations[0]).joinpath(*name.split(".")[1:]).with_suffix(".py")

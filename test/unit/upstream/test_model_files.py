@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import gguf
 import pytest
+from sglang.srt import hf_transformers
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.parser import conversation
 from sglang.srt.parser.template_manager import TemplateManager
@@ -20,7 +21,6 @@ from kevlar_testing.model_edits import edit_json, fine_tune, swap_tokens
 from sglang_kevlar.config.weight_files import WeightFiles
 from sglang_kevlar.core.causes import OutdatedLaunchError
 from sglang_kevlar.upstream import model_files
-from sglang_kevlar.upstream.adapter import files_api
 from sglang_kevlar.worker.model_files_check import Flags, check
 
 REMOTE_CODE = """from transformers import LlamaConfig
@@ -83,14 +83,14 @@ def test_readers_get_the_launchs_files_and_keep_the_users_path(model: Path, dama
     assert config.model_path == config.hf_config._name_or_path == str(model)
     assert config.hf_generation_config.eos_token_id == [2, 0]
     assert conversation.get_model_type(str(model)) == "llama"
-    assert files_api.get_tokenizer(str(model)).chat_template == template
+    assert hf_transformers.get_tokenizer(str(model)).chat_template == template
     assert AutoConfig.from_pretrained(model).model_type == "llama"
 
 
 def test_a_processor_is_read_from_the_copy(models: Path, tmp_path: Path) -> None:
     keep(model := shutil.copytree(models / "vision-f32", tmp_path / "model"))
     spoil(model)
-    assert files_api.get_processor(str(model), model_name=str(model)).image_processor is not None
+    assert hf_transformers.get_processor(str(model), model_name=str(model)).image_processor is not None
 
 
 def test_a_tokenizer_a_draft_and_a_template_of_their_own_are_copied(model: Path, tmp_path: Path) -> None:
@@ -100,11 +100,11 @@ def test_a_tokenizer_a_draft_and_a_template_of_their_own_are_copied(model: Path,
     for folder in (tokenizer, draft):
         spoil(folder)
     template.unlink()
-    model_config = SimpleNamespace(hf_config=files_api.get_config(str(model), trust_remote_code=False))
-    manager = SimpleNamespace(tokenizer=files_api.get_tokenizer(str(tokenizer)), model_config=model_config)
+    model_config = SimpleNamespace(hf_config=hf_transformers.get_config(str(model), trust_remote_code=False))
+    manager = SimpleNamespace(tokenizer=hf_transformers.get_tokenizer(str(tokenizer)), model_config=model_config)
     TemplateManager().load_chat_template(manager, str(template), str(model))
     assert manager.tokenizer.chat_template == "first"
-    assert files_api.get_config(str(draft), trust_remote_code=False).model_type == "llama"
+    assert hf_transformers.get_config(str(draft), trust_remote_code=False).model_type == "llama"
 
 
 def test_remote_code_and_its_imports_are_read_from_the_copy(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,10 +160,10 @@ def test_without_space_the_folder_itself_is_read(model: Path, monkeypatch: pytes
     keep(model)
     assert not model_files.has_copy(str(model)) and "so restarts read it again" in caplog.text
     fine_tune(model)
-    assert files_api.get_tokenizer(str(model)).name_or_path == str(model)
+    assert hf_transformers.get_tokenizer(str(model)).name_or_path == str(model)
     swap_tokens(model)
     with pytest.raises(OutdatedLaunchError, match="may have another tokenizer"):
-        files_api.get_tokenizer(str(model))
+        hf_transformers.get_tokenizer(str(model))
 
 
 def write_gguf(file: Path, words: list[str]) -> None:
@@ -190,7 +190,7 @@ def test_no_process_starts_with_a_gguf_file_that_may_have_another_tokenizer(
     else:
         write_gguf(file, ["b", "a"])
     with pytest.raises(OutdatedLaunchError, match=r"model\.gguf was replaced"):
-        getattr(files_api, reader)(str(file), trust_remote_code=False)
+        getattr(hf_transformers, reader)(str(file), trust_remote_code=False)
 
 
 def test_a_copy_follows_weights_that_are_split_anew(model: Path) -> None:
@@ -221,7 +221,7 @@ def save_again(model: Path) -> None:
     else:
         parts.append(GenerationConfig.from_model_config(config))
     if (model / "preprocessor_config.json").exists():
-        parts.append(files_api.get_processor(source))
+        parts.append(hf_transformers.get_processor(source))
     for part in parts:
         part.save_pretrained(model)
 

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from kevlar_testing import warm
-from kevlar_testing.release_lines import only_on
 
 PROGRAMS = Path(__file__).parent.with_name("programs")
 
@@ -50,15 +49,6 @@ def test_a_tool_call_that_arrives_in_one_chunk_keeps_its_arguments() -> None:
     assert {name: calls for name, calls in found.items() if calls != [["one", arguments]]} == {}
 
 
-@only_on("v0_5", "later releases need no patch for tool calls")
-def test_a_parser_that_never_stops_producing_output_is_an_error() -> None:
-    assert (
-        run("install_patches", "install_shim", "print_endless_parser_error")
-        == "the parser of tool calls comes to no end"
-    )
-
-
-@only_on("v1_0", "earlier releases have no DFLY")
 def test_the_dfly_worker_accepts_the_pools_that_other_draft_workers_get() -> None:
     expected, accepted = json.loads(run("install_patches", "install_shim", "print_dfly_pool_parameters"))
     assert accepted == expected

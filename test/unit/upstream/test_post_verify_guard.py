@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from sglang_kevlar.upstream import sampling_guard
+from sglang_kevlar.upstream.adapter.verification import guard_graphs
 from sglang_kevlar.upstream.sampling_markers import NON_FINITE
-from sglang_kevlar.upstream.v1_0.verification import guard_graphs
 
 
 @pytest.mark.parametrize("replays", [True, False])

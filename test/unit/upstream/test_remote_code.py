@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from sglang.srt import hf_transformers
 from sglang.srt.configs.model_config import ModelImpl
 from sglang.srt.model_loader import utils
 from sglang.srt.runtime_context import get_context
 from transformers import LlamaConfig, dynamic_module_utils
 
 from sglang_kevlar.upstream import remote_code
-from sglang_kevlar.upstream.adapter import files_api
 
 pytestmark = pytest.mark.gate
 
@@ -60,7 +59,7 @@ def test_a_model_that_needs_its_own_code_is_refused_unless_trusted(mark: Path) -
 
 
 def test_a_processor_is_not_built_from_untrusted_code(mark: Path) -> None:
-    build = sys.modules[files_api.get_processor.__module__]._build_processor_manually
+    build = hf_transformers.processor._build_processor_manually
     with pytest.raises(ValueError, match=r"trust.remote.code"):
         build(str(mark.parent), SimpleNamespace(auto_map={"AutoProcessor": "own.Own"}), False, None)
     assert not mark.exists()

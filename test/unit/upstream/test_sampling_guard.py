@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from kevlar_testing.release_lines import IS_0_5, needs_1_0_2, only_on
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -21,7 +21,7 @@ from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
 from sglang_kevlar.core.finish_reasons import is_non_finite  # noqa: E402
 from sglang_kevlar.upstream import contract, sampling_guard  # noqa: E402
-from sglang_kevlar.upstream.adapter import hooks_api, scheduler_api  # noqa: E402
+from sglang_kevlar.upstream.adapter import hooks_api  # noqa: E402
 
 VOCABULARY = 8
 NOTHING, NAN, INFINITE = float("-inf"), float("nan"), float("inf")
@@ -52,11 +52,10 @@ def sampling(rows: int, **changes: Any) -> Any:
         "vocab_size": VOCABULARY,
     }
     info = SimpleNamespace(**(fields | changes))
-    if not IS_0_5:
-        from sglang.srt.sampling.sampling_batch_info import SamplingFacts
+    from sglang.srt.sampling.sampling_batch_info import SamplingFacts
 
-        info.facts = SamplingFacts(all_greedy=info.is_all_greedy, need_top_p=info.need_top_p_sampling)
-        info.sampling_seeds = None
+    info.facts = SamplingFacts(all_greedy=info.is_all_greedy, need_top_p=info.need_top_p_sampling)
+    info.sampling_seeds = None
     return info
 
 
@@ -73,15 +72,6 @@ def hooked(monkeypatch: pytest.MonkeyPatch) -> upstream.Sampler:
     assert contract.holds("sampling-guard")  # the result is cached, and the replacement below would change it
     forward = upstream.Sampler.forward
     monkeypatch.setattr(upstream.Sampler, "forward", lambda *args: hook("Sampler.forward")(forward, *args))
-    if IS_0_5:
-        preprocess = upstream.Sampler._preprocess_logits
-
-        def guarded(self: Any, logits: torch.Tensor, info: Any) -> torch.Tensor:
-            logits = preprocess(self, logits, info)
-            hook("._preprocess_logits")(logits, self, logits, sampling_info=info)
-            return logits
-
-        monkeypatch.setattr(upstream.Sampler, "_preprocess_logits", guarded)
     return sampler
 
 
@@ -91,10 +81,10 @@ def run(sampler: upstream.Sampler, logits: list[list[float]], info: Any) -> list
 
     def forward() -> Any:
         tokens = sampler.forward(output, info, False, [], [], torch.zeros(len(logits), dtype=torch.int64))
-        return SimpleNamespace(logits_output=output, next_token_ids=tokens, delay_sample_func=None)
+        return SimpleNamespace(logits_output=output, next_token_ids=tokens)
 
     worker = SimpleNamespace(forward_batch_generation=forward)
-    sampling_guard.mark_results(worker, scheduler_api.when_sampled)
+    sampling_guard.mark_results(worker)
     return worker.forward_batch_generation().next_token_ids.tolist()
 
 
@@ -115,25 +105,6 @@ def test_the_next_pass_gets_no_markers() -> None:
     given: list[int] = []
     sampling_guard.relay(lambda _, __, ___, each: given.extend(each.next_token_ids.tolist()), None, None, None, result)
     assert given == [3, 0] and result.next_token_ids.tolist() == [3, sampling_guard.IMPOSSIBLE]
-
-
-@only_on("v0_5", "later releases sample within the forward pass")
-def test_a_delayed_result_is_marked_once_it_is_sampled() -> None:
-    output = SimpleNamespace(kevlar_impossible=None)
-    result = SimpleNamespace(logits_output=output, next_token_ids=None)
-
-    def sample() -> Any:
-        result.next_token_ids, output.kevlar_impossible = (
-            torch.tensor([4, 6]),
-            torch.tensor([[sampling_guard.IMPOSSIBLE], [0]]),
-        )
-        return result
-
-    result.delay_sample_func = sample
-    worker = SimpleNamespace(forward_batch_generation=lambda: result)
-    sampling_guard.mark_results(worker, scheduler_api.when_sampled)
-    worker.forward_batch_generation().delay_sample_func()
-    assert result.next_token_ids.tolist() == [sampling_guard.IMPOSSIBLE, 6]
 
 
 def test_only_the_invalid_token_of_a_draft_path_is_marked() -> None:
@@ -168,7 +139,6 @@ def verify_block(logits: list[list[float]], accepted: list[int], layout: Any = N
     return result.next_token_ids.tolist()
 
 
-@only_on("v1_0", "the verification of blocks is guarded from SGLang 1.0 on")
 def test_an_invalid_row_of_a_block_of_drafts_is_marked_only_if_it_yields_a_token() -> None:
     valid, nan, masked = [0.0, 1.0], [0.0, NAN], [NOTHING, NOTHING]
     tokens = verify_block([valid, nan, valid, nan, masked, valid], accepted=[2, 1, 1])
@@ -176,7 +146,6 @@ def test_an_invalid_row_of_a_block_of_drafts_is_marked_only_if_it_yields_a_token
     assert verify_block([valid, valid], accepted=[2]) == [1, 1]
 
 
-@only_on("v1_0", "the verification of blocks is guarded from SGLang 1.0 on")
 def test_a_nan_in_any_shard_of_the_vocabulary_marks_its_row() -> None:
     invalid_on_other_rank = torch.tensor([[0.0], [0.0], [0.0], [1.0]])
     group = SimpleNamespace(all_reduce=lambda own: own + invalid_on_other_rank)
@@ -197,7 +166,7 @@ def test_an_invalid_row_of_hy4s_greedy_block_is_marked_only_if_it_yields_a_token
     worker = object.__new__(dfly_worker_v2.HY4DFlyWorkerV2)
     vars(worker).update(block_size=2, _commit_state=Mock(), _tp_sync=SimpleNamespace(sync=lambda _site, each: each))
     worker._verify = lambda _batch, _drafts: (target, candidates, None)
-    sampling_guard.mark_results(worker, scheduler_api.when_sampled)
+    sampling_guard.mark_results(worker)
 
     lengths = torch.tensor([5, 5])
     drafts = dfly_worker_v2.make_draft_input_v2(bonus_tokens=candidates[:, 0], new_seq_lens=lengths)
@@ -210,26 +179,12 @@ def test_an_invalid_row_of_hy4s_greedy_block_is_marked_only_if_it_yields_a_token
     assert result.next_token_ids[3] >= 0
 
 
-class Orchestrator(SimpleNamespace):
-    """Unlike SimpleNamespace, this class supports weak references."""
-
-
-def penalize_early_end(req: Any, end: int, logits: list[torch.Tensor]) -> None:
+def penalize_early_end(end: int, logits: list[torch.Tensor]) -> None:
     """Apply the penalty of ``min_new_tokens``, as our hook leaves it."""
-    if not IS_0_5:
-        additive = torch.zeros(1, VOCABULARY).index_fill_(1, torch.tensor([end]), NOTHING)
-        hook("._build_logit_penalties")((additive, None), None)
-        for row in logits:
-            row += additive
-        return
-    from sglang.srt.sampling.penaltylib import BatchedMinNewTokensPenalizer
-
-    orchestrator = Orchestrator(reqs=lambda: [req], device="cpu", vocab_size=VOCABULARY)
-    penalizer = BatchedMinNewTokensPenalizer(orchestrator)
-    penalizer._prepare()
-    hook("Penalizer._prepare")(None, penalizer)
+    additive = torch.zeros(1, VOCABULARY).index_fill_(1, torch.tensor([end]), NOTHING)
+    hook("._build_logit_penalties")((additive, None), None)
     for row in logits:
-        penalizer._apply(row)
+        row += additive
 
 
 @pytest.mark.parametrize("temperature", [1e-6, 1.0, 1e300])
@@ -240,7 +195,7 @@ def test_a_completed_grammar_allows_eos_despite_min_new_tokens(temperature: floa
     req = SimpleNamespace(sampling_params=params, eos_token_ids=None, tokenizer=tokenizer, custom_logit_processor=None)
     sampling_guard.check_parameters(req)  # type: ignore[arg-type]
     free, complete = torch.zeros(2, 1, VOCABULARY)
-    penalize_early_end(req, end, [free, complete])
+    penalize_early_end(end, [free, complete])
     complete[0, [token for token in range(VOCABULARY) if token != end]] = NOTHING  # the grammar's mask
     for logits, chance in ((free, 0.0), (complete, 1.0)):
         assert sampling_guard.guard(logits) is None
@@ -295,7 +250,7 @@ def test_a_marker_is_not_passed_to_the_grammar(allowed: tuple[int, ...], kept: l
     req = SimpleNamespace(grammar=SimpleNamespace(is_terminated=lambda: False))
 
     def result(tokens: list[int]) -> Any:
-        return tokens if IS_0_5 else (tokens, None)  # since 1.0 with the grammar's error
+        return tokens, None  # with the grammar's error
 
     def accept(_: Any, __: Any, tokens: list[int]) -> Any:
         assert sampling_guard.IMPOSSIBLE not in tokens

@@ -19,7 +19,6 @@ from sglang_cpu import torchvision_shim
 torchvision_shim.install()
 
 from sglang_kevlar.upstream import contract, sampling_guard, sampling_kernel  # noqa: E402
-from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
 from sglang_kevlar.worker.sampling_checks import check_sampling_kernel  # noqa: E402
 from sglang_kevlar.worker.self_check import WrongResultError  # noqa: E402
 
@@ -116,10 +115,10 @@ def test_a_step_on_a_gpu_takes_two_launches_and_without_the_kernels_no_triton(mo
 
     def forward() -> Any:
         output = SimpleNamespace(kevlar_impossible=sampling_guard.guard(logits))
-        return SimpleNamespace(logits_output=output, next_token_ids=tokens, delay_sample_func=None)
+        return SimpleNamespace(logits_output=output, next_token_ids=tokens)
 
     worker = SimpleNamespace(forward_batch_generation=forward)
-    sampling_guard.mark_results(worker, scheduler_api.when_sampled)
+    sampling_guard.mark_results(worker)
     with launches:
         sampling_guard.relay(lambda *_: None, None, None, None, worker.forward_batch_generation())
     assert launches.names == ["triton"] * 2 if is_on else (launches.names and "triton" not in launches.names)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from kevlar_testing.fakes.preparation import CONFIG, Done, outcomes
-from sglang_kevlar.config import cli, removed_flags, support_matrix
+from sglang_kevlar.config import cli, removed_flags
 from sglang_kevlar.config.plan import EXIT_CONFIG
 
 pytestmark = pytest.mark.gate
@@ -113,11 +113,6 @@ def test_a_joining_group_gets_dp_size_one(done: dict[str, Done]) -> None:
 
 @pytest.mark.parametrize("name", ["dropped", "dropped in a file"])
 def test_flags_that_a_later_release_dropped_only_cause_a_warning(done: dict[str, Done], name: str) -> None:
-    known = "cuda_graph_tc_compiler" in support_matrix.known_fields()
-    if known:
-        # SGLang itself refuses one of them without speculative decoding.
-        assert "--speculative-skip-dp-mlp-sync is only supported with" in done[name].stderr
-        return
     assert len(done[name].plan.gpu_ids) == 1
     for flag in ("--cuda-graph-tc-compiler", "--speculative-skip-dp-mlp-sync"):
         assert f"{flag} is ignored: SGLang 0.5.23" in done[name].stderr

@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from kevlar_testing.fakes.frontend_fakes import plan
-from kevlar_testing.release_lines import only_on
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.core.outages import SLOW_LOAD_S, Outages
@@ -21,8 +20,6 @@ from sglang.srt.server_args import ServerArgs  # noqa: E402
 
 from sglang_kevlar.weights.daemons import support  # noqa: E402
 from sglang_kevlar.weights.daemons.preparation import DaemonPreparation  # noqa: E402
-
-pytestmark = only_on("v1_0", "a launch starts daemons from SGLang 1.0 on")
 
 EXPANDS = {"PYTORCH_CUDA_ALLOC_CONF": "max_split_size_mb:64, expandable_segments:True"}
 

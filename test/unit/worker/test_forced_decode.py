@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from kevlar_testing.release_lines import IS_0_5, IS_BEFORE_1_0_2, needs_1_0_2, only_on
+from kevlar_testing.release_lines import IS_BEFORE_1_0_2, needs_1_0_2
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
@@ -20,7 +20,6 @@ from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOu
 from sglang.srt.sampling.sampling_mask import SamplingMaskRows  # noqa: E402
 
 from sglang_kevlar.upstream import sampling_guard  # noqa: E402
-from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
 from sglang_kevlar.worker.forced_decode import (  # noqa: E402
     MAX_FORCED_TOKENS,
     ForcedDecode,
@@ -51,24 +50,15 @@ class Sampler:
 
 
 class Worker:
-    def __init__(self, delayed: bool) -> None:
-        self.delayed = delayed
+    def __init__(self) -> None:
         self.model_runner = SimpleNamespace(sampler=Sampler())
         #: the tokens as the penalizers count them, right after the sampler
         self.counted: list[int] = []
 
     def forward_batch_generation(self, batch: Any) -> Any:
-        result = SimpleNamespace(next_token_ids=None, delay_sample_func=None)
-
-        def sample() -> Any:
-            result.next_token_ids = self.model_runner.sampler.forward(len(batch.reqs))
-            self.counted = result.next_token_ids.tolist()
-            return result
-
-        if self.delayed:
-            result.delay_sample_func = sample
-            return result
-        return sample()
+        tokens = self.model_runner.sampler.forward(len(batch.reqs))
+        self.counted = tokens.tolist()
+        return SimpleNamespace(next_token_ids=tokens)
 
 
 @pytest.mark.parametrize(
@@ -86,11 +76,8 @@ def test_forced_decode_starts_at_the_first_token_without_kv(with_kv: int, kept: 
     assert first_forced_position(FakeReq(prompt=10, delivered=40), with_kv) == kept  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("delayed", [False, pytest.param(True, marks=only_on("v0_5", "later releases never delay"))])
-def test_delivered_tokens_replace_sampled_ones_until_they_are_used_up(
-    delayed: bool, sent: list[tuple[int, ...]]
-) -> None:
-    worker = Worker(delayed)
+def test_delivered_tokens_replace_sampled_ones_until_they_are_used_up(sent: list[tuple[int, ...]]) -> None:
+    worker = Worker()
     forced = ForcedDecode(worker)
     req, other = FakeReq(prompt=10, delivered=6), FakeReq(prompt=3, delivered=2)
     forced.begin(req, keep=3)  # type: ignore[arg-type]
@@ -101,10 +88,8 @@ def test_delivered_tokens_replace_sampled_ones_until_they_are_used_up(
         )
         with forced.in_step(batch):
             result = worker.forward_batch_generation(batch)
-        if delayed:  # as the overlap schedule does for grammars, in the next step
-            assert result.delay_sample_func() is result
         sampled = result.next_token_ids.tolist()
-        assert IS_0_5 or worker.counted == sampled  # SGLang 0.5 counts tokens in the next step
+        assert worker.counted == sampled
         other.output_ids.append(sampled[0])
         req.output_ids.append(sampled[1])
         mask = np.zeros(5, np.int32)
@@ -121,7 +106,7 @@ def test_delivered_tokens_replace_sampled_ones_until_they_are_used_up(
 
 @needs_1_0_2("earlier releases return sampling log-probabilities only with a mask")
 def test_sampling_logprobs_of_forced_tokens_are_dropped_without_a_mask_too(sent: list[tuple[int, ...]]) -> None:
-    forced = ForcedDecode(Worker(delayed=False))
+    forced = ForcedDecode(Worker())
     req: Any = FakeReq(prompt=10, delivered=6)
     req.return_sampling_mask, req.return_sampling_logprobs = False, True
     forced.begin(req, keep=3)
@@ -131,7 +116,7 @@ def test_sampling_logprobs_of_forced_tokens_are_dropped_without_a_mask_too(sent:
 
 
 def test_a_token_that_was_not_forced_fails_the_check() -> None:
-    forced = ForcedDecode(Worker(delayed=False))
+    forced = ForcedDecode(Worker())
     req = FakeReq(prompt=10, delivered=6)
     forced.begin(req, keep=3)  # type: ignore[arg-type]
     req.output_ids.append(7)
@@ -140,7 +125,7 @@ def test_a_token_that_was_not_forced_fails_the_check() -> None:
 
 
 def test_a_request_aborted_during_forced_decode_finishes_with_all_delivered_tokens(sent: list[tuple[int, ...]]) -> None:
-    forced = ForcedDecode(Worker(delayed=False))
+    forced = ForcedDecode(Worker())
     req = FakeReq(prompt=10, delivered=6)
     forced.begin(req, keep=3)  # type: ignore[arg-type]
     req.end = "abort"
@@ -155,10 +140,10 @@ def test_a_request_aborted_during_forced_decode_finishes_with_all_delivered_toke
 def test_the_next_pass_gets_a_forced_token_whose_row_the_sampling_guard_has_marked() -> None:
     def forward(_: Any) -> Any:
         output = SimpleNamespace(kevlar_impossible=torch.tensor([[sampling_guard.IMPOSSIBLE]]))
-        return SimpleNamespace(logits_output=output, next_token_ids=torch.tensor([7]), delay_sample_func=None)
+        return SimpleNamespace(logits_output=output, next_token_ids=torch.tensor([7]))
 
     worker = SimpleNamespace(forward_batch_generation=forward, model_runner=SimpleNamespace(sampler=Sampler()))
-    sampling_guard.mark_results(worker, scheduler_api.when_sampled)
+    sampling_guard.mark_results(worker)
     forced, req = ForcedDecode(worker), FakeReq(prompt=10, delivered=6)
     forced.begin(req, keep=3)  # type: ignore[arg-type]
     batch: Any = SimpleNamespace(reqs=[req], device="cpu", seq_lens_cpu=torch.tensor([13]))

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from kevlar_testing.fakes.frontend_fakes import tokenized
-from kevlar_testing.release_lines import IS_0_5
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
 from sglang_kevlar.worker import poison_bisect
 from sglang_kevlar.worker.batch_limiter import BatchRecorder
@@ -52,7 +51,7 @@ class Scheduler:
         self.grammar_manager = sender(grammar_queue=[])
         self.req_to_token_pool = sender(free_slots=[], size=4)
         #: results that wait to be processed, under the name of each release line
-        self.result_queue, self.inflight_steps = deque[Any](), deque[Any]()
+        self.inflight_steps = deque[Any]()
         self.request_lists = dict
         self.exposes_kv = True
         self.device_module = sender(synchronize=lambda: None)
@@ -205,7 +204,6 @@ def test_an_interrupted_trial_leaves_no_pending_result() -> None:
     the standby waits, and the supervisor would end the serving group.
     """
     scheduler = Scheduler(lambda _: False)
-    pending = "result_queue" if IS_0_5 else "inflight_steps"
-    getattr(scheduler, pending).append("of the last pass")
+    scheduler.inflight_steps.append("of the last pass")
     forget_requests(scheduler)  # type: ignore[arg-type]
-    assert not getattr(scheduler, pending)
+    assert not scheduler.inflight_steps

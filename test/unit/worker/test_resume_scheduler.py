@@ -13,7 +13,6 @@ import torch
 
 from kevlar_testing.fakes.beats import Beats
 from kevlar_testing.fakes.scheduler_fakes import TextRequest, enqueue, idle_worker, queue_of
-from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.core import clock
 from sglang_kevlar.worker.batch_limiter import BatchRecorder
@@ -334,15 +333,14 @@ def test_the_scheduler_runs_without_a_heartbeat(scheduler: Any, beats: Beats, mo
 
 def test_first_tokens_on_a_cpu_do_not_wait_for_the_next_pass(scheduler: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Scheduler, "run_batch", lambda self, batch: SimpleNamespace())
-    question = "is_disable_overlap_for_batch" if IS_0_5 else "should_process_last_batch_early"
-    monkeypatch.setattr(Scheduler, question, lambda self, batch: False)
+    monkeypatch.setattr(Scheduler, "should_process_last_batch_early", lambda self, batch: False)
     scheduler.device = "cpu"
-    scheduler.result_queue = scheduler.inflight_steps = deque(["the pass with the first tokens"])
+    scheduler.inflight_steps = deque(["the pass with the first tokens"])
     batch = SimpleNamespace(
         forward_mode=ForwardMode.EXTEND, reqs=[], extend_num_tokens=5, prefix_lens=[], extend_lens=[]
     )
     scheduler.run_batch(batch)
     batch.forward_mode = ForwardMode.DECODE  # SGLang reuses the batch if no other requests run
-    assert getattr(scheduler, question)(batch)
+    assert scheduler.should_process_last_batch_early(batch)
     scheduler.run_batch(batch)
-    assert not getattr(scheduler, question)(batch)
+    assert not scheduler.should_process_last_batch_early(batch)

@@ -18,8 +18,8 @@ torchvision_shim.install()
 
 from sglang.srt.managers.io_struct import FlushCacheReqInput, FreezeGCReq, ProfileReq  # noqa: E402
 from sglang.srt.managers.scheduler import Scheduler  # noqa: E402
+from sglang.srt.utils.common import TypeBasedDispatcher  # noqa: E402
 
-from sglang_kevlar.upstream.adapter import scheduler_api  # noqa: E402
 from sglang_kevlar.worker import channels  # noqa: E402
 from sglang_kevlar.worker import scheduler as scheduler_module  # noqa: E402
 from sglang_kevlar.worker.forced_decode import ForcedDecode  # noqa: E402
@@ -129,7 +129,7 @@ def test_handlers_of_features_add_up_and_replace_those_of_sglang(
 ) -> None:
     def init_request_dispatcher(self: Any) -> None:
         handlers = [(kind, lambda _: "of SGLang") for kind in (FreezeGCReq, FlushCacheReqInput)]
-        self._request_dispatcher = scheduler_api.TypeBasedDispatcher(handlers)
+        self._request_dispatcher = TypeBasedDispatcher(handlers)
 
     monkeypatch.setattr(Scheduler, "init_request_dispatcher", init_request_dispatcher)
     monkeypatch.setattr(scheduler_module, "get_parallel", lambda: SimpleNamespace(tp_size=1, pp_size=1))

@@ -10,7 +10,7 @@ import pytest
 
 from kevlar_testing.fakes.beats import Beats
 from kevlar_testing.fakes.scheduler_fakes import TextRequest, idle_worker
-from kevlar_testing.release_lines import IS_0_5, needs_1_0_2
+from kevlar_testing.release_lines import needs_1_0_2
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.worker.batch_limiter import BatchRecorder
 from sglang_kevlar.worker.pass_times import PassTimes
@@ -74,10 +74,7 @@ def test_requests_that_follow_a_plan_are_received_in_the_same_step(monkeypatch: 
 def test_messages_relayed_early_are_not_sent_to_the_next_stage_again(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[Any] = []
     monkeypatch.setattr(Scheduler, "_pp_commit_comm_work", lambda self, work: None)
-    name, options = (
-        ("_pp_send_pyobj_to_next_stage", {"async_send": True}) if IS_0_5 else ("_pp_send_reqs_to_next_stage", {})
-    )
-    monkeypatch.setattr(Scheduler, name, lambda self, data, *_: sent.append(data) or ["work"])
+    monkeypatch.setattr(Scheduler, "_pp_send_reqs_to_next_stage", lambda self, data, *_: sent.append(data) or ["work"])
     monkeypatch.setattr(Scheduler, "_pp_send_output_to_next_stage", lambda self, *args: sent.append(args[-1]))
     stage: Any = KevlarScheduler.__new__(KevlarScheduler)
     stage.pp_group = SimpleNamespace(is_first_rank=False, is_last_rank=False)
@@ -87,8 +84,8 @@ def test_messages_relayed_early_are_not_sent_to_the_next_stage_again(monkeypatch
     stage._received = first
     stage._release_next_stage(first)
     assert sent == [first, "tokens"] and stage.pp_outputs is None
-    assert getattr(stage, name)(first, **options) == []
-    assert getattr(stage, name)([], **options) == ["work"]
+    assert stage._pp_send_reqs_to_next_stage(first) == []
+    assert stage._pp_send_reqs_to_next_stage([]) == ["work"]
     assert len(sent) == 3
 
 

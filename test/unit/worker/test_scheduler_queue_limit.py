@@ -8,13 +8,11 @@ from typing import Any
 import pytest
 
 from kevlar_testing.fakes.scheduler_fakes import TextRequest, queue_of
-from kevlar_testing.release_lines import IS_0_5
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
 pytest.importorskip("sglang")
 
-from sglang.srt.managers import scheduler as upstream  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
 from sglang_kevlar.core.journal import Journal  # noqa: E402
@@ -34,8 +32,6 @@ def request(rid: str, priority: int = 0, retracted: bool = False) -> Any:
 
 @pytest.fixture
 def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
-    if IS_0_5:
-        monkeypatch.setattr(upstream, "_make_abort_req", lambda req, finished_reason: req)
     scheduler: Any = KevlarScheduler.__new__(KevlarScheduler)
     scheduler.max_queued_requests, scheduler.enable_priority_scheduling = 1, True
     scheduler.schedule_low_priority_values_first = False

@@ -11,12 +11,12 @@ import pytest
 from sglang.srt.runtime_context import publish
 from sglang.srt.server_args import ServerArgs
 
-from kevlar_testing.release_lines import from_sglang
 from sglang_cpu import torchvision_shim
 
 torchvision_shim.install()
 pytest.importorskip("sglang")
 
+from sglang.srt.hf_transformers.tokenizer import get_tokenizer  # noqa: E402
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager  # noqa: E402
 from sglang.srt.managers.schedule_batch import Req  # noqa: E402
 
@@ -35,7 +35,7 @@ ANSWERS = 150
 
 @pytest.fixture(scope="module")
 def tokenizers(models: Any) -> dict[str, Any]:
-    byte_level = from_sglang("get_tokenizer")(str(models / "llama-f32"))
+    byte_level = get_tokenizer(str(models / "llama-f32"))
     made = (byte_level, detokenized.like_llama_2(), detokenized.like_gemma(), detokenized.like_t5())
     return dict(zip(KINDS, made, strict=True))
 

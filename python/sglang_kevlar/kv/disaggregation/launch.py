@@ -14,7 +14,6 @@ from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.kv import transport
 from sglang_kevlar.runtime.launcher.plugins import ResolvedLaunch
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.adapter import flags_api
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +58,6 @@ def _why_not(plan: LaunchPlan, view: Any) -> str | None:
 
     backend = view.disaggregation_transfer_backend
     reasons = {
-        "it needs SGLang 0.5.23 or later": not flags_api.TRANSFERS_KV,
         "this SGLang release has changed it": not contract.holds_or_warn("kv-transfer"),
         "it sends nothing": backend == "fake",
         "--pp-size": plan.pp_size > 1,

@@ -14,7 +14,7 @@ from sglang_kevlar.kv.replication import support
 from sglang_kevlar.kv.replication.description import Description, Part, Slots
 from sglang_kevlar.kv.replication.pool_parts import classes_of, parts_of
 from sglang_kevlar.kv.replication.undescribed import undescribed
-from sglang_kevlar.upstream.adapter import flags_api, kv_api
+from sglang_kevlar.upstream.adapter import kv_api
 
 if TYPE_CHECKING:
     from sglang.srt.managers.scheduler import Scheduler
@@ -97,13 +97,12 @@ def setup_of(view: Any, model: Any, pools: tuple[str, ...]) -> support.Setup:
     flags = {name: getattr(view, name) for name in support.FLAGS if hasattr(view, name)}
     return support.Setup(
         pools=pools,
-        flags=flags | {"attn_dp_size": flags_api.attn_dp_size(view)},
+        flags=flags | {"attn_dp_size": view.attn_dp_size},
         environment=os.environ,
         architecture=(model.hf_config.architectures or [""])[0],
         is_generation=model.is_generation,
         is_encoder_decoder=model.is_encoder_decoder,
         is_multimodal=model.is_multimodal,
-        describes_pools=kv_api.DESCRIBES_POOLS,
     )
 
 

@@ -26,7 +26,6 @@ from sglang_kevlar.kv.replication.payoff import Payoff
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.promotion_audit import Auditor
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
-from sglang_kevlar.upstream.adapter import kv_api
 from sglang_kevlar.worker.collectives import min_over_ranks
 
 if TYPE_CHECKING:
@@ -112,7 +111,7 @@ class Promoter:
         self._allocator = allocator if checkpoints is None else checkpoints.full_allocator
         self._standby = standby
         #: None on a standby, whose cache has nothing else
-        self._ahead = AheadPrefixes(tree) if kv_api.CAN_EVICT_LEAVES and not standby else None
+        self._ahead = None if standby else AheadPrefixes(tree)
         self._counters = counters
         self.payoff = Payoff(0 if checkpoints is None else checkpoints.blocks * block)
         #: returns the resumed requests that wait in the scheduler's queue, in its order

@@ -112,8 +112,6 @@ class Setup:
     is_generation: bool = True
     is_encoder_decoder: bool = False
     is_multimodal: bool = False
-    #: `kv_api.DESCRIBES_POOLS` of the SGLang release
-    describes_pools: bool = True
     #: by the keys of `CLASSES`: the classes that SGLang has built. Only a rank knows them.
     classes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
@@ -168,8 +166,6 @@ def _pool_refusals(setup: Setup) -> Iterator[str]:
     for pool in setup.pools:
         if pool not in POOLS:
             yield f"KV in a {pool} is not supported"
-        if pool not in PLAIN_POOLS and not setup.describes_pools:
-            yield f"KV in a {pool} needs SGLang 1.0 or later"
     dtype = str(setup.flags.get("kv_cache_dtype"))
     if ("fp4" in dtype or "mxfp8" in dtype) and "MiniMaxM3Nvfp4KVPool" not in setup.pools:
         yield f"--kv-cache-dtype {dtype} is not supported"

@@ -16,7 +16,7 @@ from sglang.srt.runtime_context import get_context, get_serving
 
 from sglang_kevlar.router.token_mode.resume.channel import TokenModeChannels
 from sglang_kevlar.server.calls import ActiveCalls
-from sglang_kevlar.upstream.adapter import flags_api
+from sglang_kevlar.upstream.adapter import removed_options
 
 _SOURCE = "sglang_kevlar.workers"
 #: how long one reload waits for the responses in flight
@@ -35,7 +35,7 @@ async def reload_settings(
         await calls.wait_for_current()  # a response must not change its parser halfway
     own_template = await asyncio.to_thread(_template_of_model, manager)
     context, templates = get_context(), TemplateManager()
-    values = {name: flags_api.current_value(name, value) for name, value in values.items()}
+    values = {name: removed_options.current_value(name, value) for name, value in values.items()}
     # The tokenizer manager caches some settings in attributes of the same name.
     cached = {name: value for name, value in values.items() if name in vars(manager)}
     with ExitStack() as rollback:

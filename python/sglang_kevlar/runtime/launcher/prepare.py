@@ -56,7 +56,6 @@ from sglang_kevlar.runtime.launcher import upstream_check
 from sglang_kevlar.runtime.launcher.plugins import FrontendLaunch, LaunchRequest, PreparationPlugin, ResolvedLaunch
 from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.upstream import contract, hub, model_files, saved_args, without_platform
-from sglang_kevlar.upstream.adapter import flags_api
 from sglang_kevlar.upstream.releases import is_untested
 
 if TYPE_CHECKING:
@@ -135,7 +134,7 @@ def prepare(
     why_no_gpu = _why_no_gpu(kevlar, server_args.device, left_open, joins=join is not None)
     asks_for_weight_daemons = _take_over_weight_daemons(server_args)
     frontends, why_fewer = _take_over_tokenizer_workers(server_args, kevlar, http)
-    replicas = flags_api.replicas(server_args)
+    replicas = server_args.dp_size
     if replicas != 1:
         kevlar = _with_replicas(kevlar, replicas, "worker_groups" in left_open, join)
         left_open = [name for name in left_open if name != "worker_groups"]
@@ -328,7 +327,7 @@ def _resolve_and_check(server_args: ServerArgs, node: NodeArgs | None) -> None:
     """Resolve the arguments, and check the values that SGLang has decided."""
     _resolve(server_args)
     _check_supported(server_args, node, resolved=True)
-    checks.dp_attention(flags_api.attn_dp_size(_decided(server_args)), _model_config(server_args))
+    checks.dp_attention(_decided(server_args).attn_dp_size, _model_config(server_args))
 
 
 def _resolve_like_replicas(launch: FrontendLaunch, plugins: Sequence[PreparationPlugin]) -> None:
@@ -521,9 +520,7 @@ def _check_supported(server_args: ServerArgs, node: NodeArgs | None, resolved: b
     ours = {} if node is None else support_matrix.OF_NODES
     known = _known_fields(server_args)
     problems += support_matrix.refusals(lambda name: ours.get(name, getattr(values, name)), os.environ, known)
-    if values.speculative_algorithm and not flags_api.SPECULATES:
-        problems.append(f"--speculative-algorithm {values.speculative_algorithm}: served with SGLang 0.5.23 and later")
-    if values.elastic_ep_backend not in (None, "none") and flags_api.attn_dp_size(values) > 1:
+    if values.elastic_ep_backend not in (None, "none") and values.attn_dp_size > 1:
         # The ranks would report which of them are alive to SGLang's data parallel controller, which no group has.
         problems.append(
             f"--elastic-ep-backend {values.elastic_ep_backend} with DP attention: a worker group cannot route around "
@@ -668,7 +665,7 @@ def _plan(
         kevlar=kevlar,
         tp_size=view.tp_size,
         pp_size=view.pp_size,
-        attn_dp_size=flags_api.attn_dp_size(view),
+        attn_dp_size=view.attn_dp_size,
         gpu_ids=[[0] * first + ids + [0] * (ranks - first - share) for ids in devices],
         on_device=view.device != "cpu",
         has_unified_memory=bool(devices) and group_count.has_unified_memory(view.device),

@@ -18,7 +18,6 @@ from sglang.srt.runtime_context import get_parallel
 from sglang_kevlar.cluster.batches import UnknownShapeError, cut
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.journal import frontend_of
-from sglang_kevlar.upstream.adapter import outputs_api
 from sglang_kevlar.worker.interfaces import RankPlugin
 from sglang_kevlar.worker.messages import QueueReportOutput
 
@@ -89,12 +88,8 @@ def parts_of(batch: Any, owners: list[int]) -> dict[int, Any]:
     different = set(owners)
     if len(different) < 2:
         return {owner: batch for owner in different or {0}}
-
-    def split(whole: Any) -> dict[int, Any]:
-        try:
-            return cut(whole, owners)
-        except UnknownShapeError:
-            # Each frontend gets the whole batch, and ignores the rows of other frontends' requests.
-            return {owner: msgspec.structs.replace(whole) for owner in different}
-
-    return outputs_api.split_with_timings(batch, split)
+    try:
+        return cut(batch, owners)
+    except UnknownShapeError:
+        # Each frontend gets the whole batch, and ignores the rows of other frontends' requests.
+        return {owner: msgspec.structs.replace(batch) for owner in different}

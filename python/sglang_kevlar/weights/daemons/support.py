@@ -11,8 +11,6 @@ from sglang.srt.weight_cache.protocol import is_ipc_quant_supported
 from sglang_kevlar.config.cli import option
 from sglang_kevlar.core.feature_switches import WEIGHT_DAEMONS
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.adapter import flags_api
-from sglang_kevlar.upstream.releases import line_of, tested_version
 
 ADVICE = "With --weight-cache-mode daemon, a restart maps the weights instead. That flag rules out weight updates"
 
@@ -79,7 +77,7 @@ def unsupported(view: Any, model: Any) -> str:
         "speculative decoding": view.speculative_algorithm is not None,
         "--enable-eplb": view.enable_eplb,
         "--elastic-ep-backend": view.elastic_ep_backend not in (None, "none"),
-        "FP4 experts": flags_api.has_fp4_experts(model),
+        "FP4 experts": model.is_fp4_experts,
         f"the quantization {model.quantization}": not has_plain_quantization(model),
         f"the architecture {_architecture(model)}": _architecture(model) in BROKEN_ARCHITECTURES,
         "MLA": model.attention_arch.name in BROKEN_ATTENTION,
@@ -120,8 +118,6 @@ def _repacks_fp8_scales() -> bool:
 
 def why_not_startable() -> str:
     """Why this installation cannot start daemons; empty if it can. Those that an operator starts still work."""
-    if line_of(tested_version()) == "v0_5":
-        return "it needs SGLang 1.0"
     if changes := contract.moved(WEIGHT_DAEMONS):
         return f"this SGLang release has changed its daemons ({changes[0]})"
     return "" if contract.holds(WEIGHT_DAEMONS) else f"--disable-features {WEIGHT_DAEMONS}"

@@ -105,7 +105,7 @@ def asked(
             _refuse(name)
         body[name] = msgspec.to_builtins(value)
     if message.lora_id is not None:
-        body["lora_path"] = (original and original.lora_path) or messages_api.adapter_name(message)
+        body["lora_path"] = (original and original.lora_path) or message.lora_name
     if message.mm_inputs is not None:
         body |= _media(original)
     if isinstance(original, GenerateReqInput):

@@ -14,7 +14,7 @@ from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.config.support_matrix import option
 from sglang_kevlar.router.workers import settings
 from sglang_kevlar.router.workers.probe import ServerInfo, UnusableWorkerError, init_info, model_names
-from sglang_kevlar.upstream.adapter import flags_api
+from sglang_kevlar.upstream.adapter import removed_options
 from sglang_kevlar.upstream.server_args_flags import flags_for
 
 if TYPE_CHECKING:
@@ -67,7 +67,9 @@ def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Fro
     own = given(argv)
     names = [name for name in _adopted_settings() if option(name) not in own]
     values: dict[str, Any] = {
-        name: flags_api.current_value(name, info[name]) for name in names if info.get(name) not in (None, [], {}, "")
+        name: removed_options.current_value(name, info[name])
+        for name in names
+        if info.get(name) not in (None, [], {}, "")
     }
     why: dict[str, str] = {}
     if info.get("tool_server") and option("tool_server") not in own:

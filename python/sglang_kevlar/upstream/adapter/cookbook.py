@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.v1_0 import is_1_0_1
+from sglang_kevlar.upstream.adapter import is_1_0_1
 
 logger = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ def command_for(model: str) -> tuple[list[str], dict[str, str]] | None:
     if not _has_recipes(model) and not _may_be_short_name(model):
         return None
     try:
-        child = [sys.executable, "-m", "sglang_kevlar.upstream.v1_0.cookbook", model]
+        child = [sys.executable, "-m", "sglang_kevlar.upstream.adapter.cookbook", model]
         done = subprocess.run(child, stdout=subprocess.PIPE, text=True, timeout=_TIMEOUT_S, check=True)
         found = json.loads(done.stdout.splitlines()[-1])
     except (OSError, subprocess.SubprocessError, ValueError, IndexError) as error:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 from sglang_kevlar.upstream import contract, sampling_guard, slow_requests
+from sglang_kevlar.upstream.adapter import is_1_0_1
 from sglang_kevlar.upstream.hooks import AFTER, AROUND, RESULTS, SAMPLER, Hook, common_hooks
 from sglang_kevlar.upstream.logit_processors import GuardedProcessor
-from sglang_kevlar.upstream.v1_0 import is_1_0_1
 
 _REQ = "sglang.srt.managers.req.Req"
 _PROCESSOR = "sglang.srt.sampling.custom_logit_processor.CustomLogitProcessor"

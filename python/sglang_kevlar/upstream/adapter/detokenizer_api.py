@@ -7,8 +7,8 @@ from typing import Any
 
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 
-from sglang_kevlar.upstream.v1_0 import is_1_0_1
-from sglang_kevlar.upstream.v1_0.outputs_api import tokens
+from sglang_kevlar.upstream.adapter import is_1_0_1
+from sglang_kevlar.upstream.adapter.outputs_api import tokens
 
 #: Entries of a finish reason that are not for clients: the text that a ``stop_regex`` has matched, and the number of
 #: characters after a match. SGLang 1.0.1 has neither.

@@ -15,8 +15,8 @@ import torch
 from sglang.srt.runtime_context import get_spec
 
 from sglang_kevlar.upstream import contract, sampling_guard
+from sglang_kevlar.upstream.adapter import is_1_0_1
 from sglang_kevlar.upstream.draft_sampling import leave_only, on_accepted_paths, sample_behind_nodes
-from sglang_kevlar.upstream.v1_0 import is_1_0_1
 
 #: copies a ``SamplingBatchInfo`` with other values
 _replace: Callable[..., Any] = dataclasses.replace if is_1_0_1() else msgspec.structs.replace

@@ -14,11 +14,6 @@ def session_params(request: Any) -> Any:
     return getattr(request, "session_params", None)
 
 
-def adapter_name(request: Any) -> str | None:
-    """The name of a tokenized request's LoRA adapter."""
-    return request.lora_name
-
-
 def media_url(media: Any) -> Any:
     """The URL in one of SGLang's wrappers of an image, a video or audio; None for anything else."""
     return getattr(media, "url", None)

@@ -9,48 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 from sglang.srt.distributed.communication_op import attn_cp_tp_broadcast_pyobj
 from sglang.srt.managers import scheduler
-from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper as ToDetokenizer
-from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer as OutputStreamer
 from sglang.srt.managers.scheduler_components.prefill_admission import AddReqResult
 from sglang.srt.runtime_context import get_parallel, get_schedule, max_speculative_num_draft_tokens
-from sglang.srt.utils.common import TypeBasedDispatcher
 
 from sglang_kevlar.upstream import contract
-from sglang_kevlar.upstream.v1_0 import is_1_0_1
+from sglang_kevlar.upstream.adapter import is_1_0_1
 
 if TYPE_CHECKING:
     import torch
 
-__all__ = [
-    "END_OF_BATCH",
-    "PULLS_HEADER",
-    "RECEIVER_OPTIONS",
-    "REPLICA_COUNT",
-    "AddReqResult",
-    "OutputStreamer",
-    "Scheduler",
-    "ToDetokenizer",
-    "TypeBasedDispatcher",
-    "add_full_chunk",
-    "admission_cap",
-    "before_queue_is_sorted",
-    "before_tokens_are_counted",
-    "broadcast_in_dp_rank",
-    "find_leak",
-    "forget_all_requests",
-    "guard_sessions",
-    "input_sockets",
-    "is_paused",
-    "keeps_result_local",
-    "new_token_ratio",
-    "overlaps",
-    "prefill_adder",
-    "set_queue",
-    "when_sampled",
-]
 
-#: the name under which SGLang's parallel context has the number of data-parallel replicas
-REPLICA_COUNT = "num_dp_ranks"
 #: Faster than `super()` in each step. The module's attribute may be replaced by a subclass later.
 _Upstream = scheduler.Scheduler
 _IS_1_0_1 = is_1_0_1()
@@ -105,7 +73,7 @@ class Scheduler(_Upstream):  # type: ignore[misc, valid-type]
         if not self.spec_algorithm.is_none():
             self.step_tokens = max_speculative_num_draft_tokens() or 1
             if contract.holds("exact-speculation"):
-                from sglang_kevlar.upstream.v1_0 import verification
+                from sglang_kevlar.upstream.adapter import verification
 
                 verification.install()
 
@@ -148,11 +116,6 @@ def overlaps(running: Any) -> bool:
 
 def is_paused(running: Any) -> bool:
     return bool(running.pause_state.paused)
-
-
-def input_sockets(running: Any) -> list[Any]:
-    """The sockets at which the scheduler receives messages. Only the first rank has them; the others have None."""
-    return [running.ipc_channels.recv_from_tokenizer]
 
 
 def broadcast_in_dp_rank(receiver: Any, messages: list[Any], header: Any = None) -> Any:
@@ -229,11 +192,6 @@ def _retire_forward_passes(allocator: Any) -> None:
     steps.forward_processed(steps.forward_launched())  # in place of a launch that the exception has interrupted
 
 
-def when_sampled(result: Any, action: Callable[[Any], None]) -> None:
-    """Call ``action`` with the result of a forward pass, as soon as the result has its tokens."""
-    action(result)
-
-
 @contextmanager
 def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor], None]) -> Iterator[None]:
     """Let ``action`` change sampled tokens before penalties and watermarks count them, if that happens in the pass."""
@@ -249,15 +207,6 @@ def before_tokens_are_counted(model_worker: Any, action: Callable[[torch.Tensor]
         yield
     finally:
         del sampler.forward
-
-
-def guard_sessions() -> None:
-    """Work around bugs of this release line in client sessions. Call this before a scheduler is made."""
-
-
-def admission_cap(running: Any) -> int:
-    """The most requests that SGLang admits to one running batch."""
-    return int(running.get_admission_cap())
 
 
 def add_full_chunk(adder: Any, add: Callable[..., Any], req: Any, *args: Any, **options: Any) -> Any:

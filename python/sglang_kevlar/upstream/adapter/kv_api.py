@@ -8,19 +8,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
-from sglang_kevlar.upstream.v1_0 import is_1_0_1
+from sglang_kevlar.upstream.adapter import is_1_0_1
 
 if TYPE_CHECKING:
     import torch
 
 #: the methods of the tree that evict; the first argument of each says how much
 EVICTIONS = ("evict", "evict_for_alloc", "evict_pool_shortfalls", "evict_until", "reclaim_jointly")
-#: whether `before_evictions` and `unused_leaf` work
-CAN_EVICT_LEAVES = True
-#: whether `fields_to_skip_insertion` works, also for a chunked prefill
-CAN_SKIP_INSERTION = True
-#: whether pools other than those of plain attention describe their buffers (``get_device_pool_infos``)
-DESCRIBES_POOLS = True
 #: Attributes that only some classes of pools, allocators, radix trees and draft workers have, with what holds for the
 #: others. A test finds each name in SGLang's source, because a renamed one would read as its default.
 TRAITS: dict[str, Any] = {
@@ -37,11 +31,6 @@ TRAITS: dict[str, Any] = {
 
 def trait(owner: Any, name: str) -> Any:
     return getattr(owner, name, TRAITS[name])
-
-
-def cached_prefix(req: Any) -> int:
-    """How many tokens of a request that is about to run have their KV in the pool already."""
-    return int(req.prefix_len)
 
 
 def matched_slots(tree: Any, match: Any) -> torch.Tensor:

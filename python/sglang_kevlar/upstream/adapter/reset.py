@@ -19,7 +19,7 @@ from sglang.srt.managers import io_struct
 from sglang.srt.runtime_context import get_device
 from sglang.srt.utils.common import DynamicGradMode, set_random_seed
 
-from sglang_kevlar.upstream.v1_0 import is_1_0_1
+from sglang_kevlar.upstream.adapter import is_1_0_1
 
 #: They load something, start a thread, draw a stream, bind a port or register metrics, and hold no request's state.
 KEPT_STEPS = (

@@ -14,8 +14,8 @@ from sglang.srt.managers.utils import get_input_length_error
 from sglang.srt.runtime_context import get_parallel
 from sglang.srt.utils import msgpack_utils
 
-from sglang_kevlar.upstream.v1_0 import is_1_0_1
-from sglang_kevlar.upstream.v1_0.removed_options import current_generate_arguments
+from sglang_kevlar.upstream.adapter import is_1_0_1
+from sglang_kevlar.upstream.adapter.removed_options import current_generate_arguments
 
 # SGLang wakes every waiting request every few seconds to poll for a client disconnect, so ten thousand requests would
 # wake in one loop iteration. `OutcomeMiddleware` aborts the request on a disconnect instead. This is a hundred days:
@@ -109,10 +109,6 @@ class Engine(engine.Engine):  # type: ignore[misc]
 def tensor_readers(tp_size: int, pp_size: int) -> int:
     """How many payloads one worker group takes in an update from tensors."""
     return tp_size * pp_size
-
-
-def guard_endpoints() -> None:
-    """Work around bugs of this release line in its HTTP endpoints. A second call does nothing."""
 
 
 def split_tool_parser_input(split: Callable[[str, str | None], list[str]]) -> None:

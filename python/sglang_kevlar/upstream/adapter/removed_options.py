@@ -6,11 +6,12 @@ compares them with these tables.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
-from sglang_kevlar.upstream.translation import CannotTranslateError, Translation
-from sglang_kevlar.upstream.v1_0 import is_1_0_1
+from sglang_kevlar.upstream.adapter import is_1_0_1
 
 #: flags without a value, and the arguments that replace them
 SWITCHES: dict[str, tuple[str, ...]] = {
@@ -115,9 +116,25 @@ ENGRAM_VARIABLES = (
 
 _OFF = ("", "0", "false", "no", "n")
 _DP_SIZE = ("--dp-size", "--data-parallel-size", "--dp")
-_WORKAROUND = (
-    "To keep it, stay on SGLang 0.5.23: SGLANG_VERSION=0.5.23, or sglang-kevlar install-engine --sglang 0.5.23"
-)
+_WORKAROUND = "To keep it, run SGLang 0.5's own server behind the router (sglang-kevlar router)"
+
+
+class CannotTranslateError(ValueError):
+    """The installed SGLang has no replacement for an option. The message names a workaround."""
+
+
+@dataclass
+class Translation:
+    argv: list[str] = field(default_factory=list)
+    #: environment variables to set; None removes one
+    variables: dict[str, str | None] = field(default_factory=dict)
+    #: a description of each change, for the warning; empty if the command is unchanged
+    changes: list[str] = field(default_factory=list)
+
+    def replace(self, old: str, arguments: Sequence[str]) -> None:
+        """Append ``arguments`` as the replacement of the option that ``old`` describes."""
+        self.argv += arguments
+        self.changes.append(f"{old} -> {shlex.join(arguments) or 'dropped'}")
 
 
 def removed_switches() -> dict[str, tuple[str, ...]]:
@@ -165,9 +182,9 @@ def translate(argv: Sequence[str], environment: Mapping[str, str]) -> Translatio
     return result
 
 
-def current_value(field: str, value: Any) -> Any:
+def current_value(name: str, value: Any) -> Any:
     """What this release calls a value that an SGLang 0.5 server reports for a field of ``ServerArgs``."""
-    renamed = removed_values().get("--" + field.replace("_", "-"), {})
+    renamed = removed_values().get("--" + name.replace("_", "-"), {})
     return (isinstance(value, str) and renamed.get(value)) or value
 
 

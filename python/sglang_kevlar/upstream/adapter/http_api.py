@@ -11,18 +11,11 @@ from typing import Any
 from sglang.srt.utils import auth
 from sglang.srt.utils.auth import AuthLevel
 
+from sglang_kevlar.upstream.adapter import is_1_0_1
 from sglang_kevlar.upstream.releases import UpstreamMismatchError, how_to_install
-from sglang_kevlar.upstream.v1_0 import is_1_0_1
 
-#: the module whose ``describe_kv_events_publisher`` is called for ``/server_info``
-SERVER_INFO_MODULE = "sglang.srt.entrypoints.server_utils"
-#: the module whose ``_get_fastapi_request_path`` gives the ``endpoint`` label of the HTTP metrics
-HTTP_METRICS_MODULE = "sglang.srt.observability.http_request_metrics"
 #: the name of the endpoint function of ``/invocations``
 SAGEMAKER_ENDPOINT = "sagemaker_invocations"
-#: the routes whose responses do not show SGLang's ``rid``, and whose requests take one string for it
-PATHS_WITHOUT_RID: tuple[str, ...] = ("/v1/messages", "/api/chat", "/api/generate")
-PATHS_WITHOUT_RID += ("/v1/embeddings", "/v1/rerank", "/v1/score", "/v1/classify")
 #: the routes that report the server's flags: path -> name of the endpoint function
 SERVER_INFO_ROUTES = {"/server_info": "server_info"}
 

@@ -7,7 +7,7 @@ output, its first after a retraction, and its last.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Any
 
@@ -78,8 +78,3 @@ def usage_fields(usage: Sequence[tuple[int, int, int]]) -> dict[str, Any]:
         for prompt, cached, retractions in usage
     ]
     return {"request_stats": stats}
-
-
-def split_with_timings(batch: Any, split: Callable[[Any], dict[int, Any]]) -> dict[int, Any]:
-    """``split(batch)``, such that each part keeps the timings of its requests."""
-    return split(batch)
