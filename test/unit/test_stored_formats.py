@@ -18,17 +18,20 @@ import yaml
 
 from kevlar_testing.fakes.chaos_world import FakeServer
 from render_manifests import HELM, helm_template
+from sglang_cpu import torchvision_shim
 from sglang_kevlar.chaos import __main__ as chaos
 from sglang_kevlar.chaos import scenario
 from sglang_kevlar.chaos.load import make_prompts
 from sglang_kevlar.cluster import join_config
-from sglang_kevlar.config import cli, flag_errors, given_flags, keys
+from sglang_kevlar.config import cli, flag_errors, given_flags, keys, removed_flags
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.runtime.launcher import prepare
 from sglang_kevlar.verify.server import render
 from sglang_kevlar.verify.server.results import Report
 from sglang_kevlar.weights.published import Publication, PublishedWeights
 
 pytestmark = pytest.mark.gate
+torchvision_shim.install()
 
 SAMPLES = Path(__file__).with_name("stored_formats")
 #: The public half of ``cluster-key.txt``, which protects no cluster.
@@ -80,6 +83,23 @@ def test_config_file_opens(form: str, tmp_path: Path) -> None:
     ]
 
 
+def parsed_by_sglang(argv: list[str]) -> Any:
+    """The ``ServerArgs`` that a launch makes of a command line."""
+    argv = removed_flags.translated(given_flags.with_canonical_names(argv))
+    _, theirs = cli.split_args(argv, given_flags.in_file(argv))
+    flag_errors.exit_on_mistake(theirs)
+    return prepare._parse(theirs)
+
+
+@pytest.mark.parametrize(
+    ("name", "attn_dp_size", "parser"), [("server-ffe13d11.yaml", 2, "qwen"), ("switches-ffe13d11.yaml", 1, None)]
+)
+def test_config_file_for_sglang_0_5_opens(name: str, attn_dp_size: int, parser: str | None) -> None:
+    args = parsed_by_sglang(["--config", str(SAMPLES / name)])
+    assert (args.tp_size, args.dp_size, args.max_device_loras) == (4, 1, 3)
+    assert (args.attn_dp_size or 1, args.tool_call_parser) == (attn_dp_size, parser)
+
+
 @pytest.mark.parametrize("form", UNICODE)
 def test_cluster_key_opens(form: str, tmp_path: Path) -> None:
     key = keys.load(saved_as(form, "cluster-key.txt", tmp_path))
@@ -127,16 +147,32 @@ def test_folder_of_published_weights_opens() -> None:
     assert newest.path == str(folder / "updates/weight_v000007")
 
 
-@pytest.mark.skipif(HELM is None, reason="no Helm: tools/cluster/install.sh api")
-def test_helm_values_give_commands_that_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(keys.ENVIRONMENT, keys.generate())
-    values = yaml.safe_load((SAMPLES / "helm-values.yaml").read_text())
+needs_helm = pytest.mark.skipif(HELM is None, reason="no Helm: tools/cluster/install.sh api")
+
+
+def flags_by_module(name: str) -> dict[str, list[str]]:
+    """The flags of each command that the chart makes of a file of values."""
+    values = yaml.safe_load((SAMPLES / name).read_text())
     rendered = re.sub(r"\$\(\w+\)", "value", helm_template(values))  # Kubernetes fills in the pod's variables
     flags = {}
     for manifest in yaml.safe_load_all(rendered):
         if manifest and manifest["kind"] in ("Deployment", "StatefulSet"):
             container = manifest["spec"]["template"]["spec"]["containers"][0]
             flags[container["command"][-1]] = container["args"]
+    return flags
+
+
+@needs_helm
+def test_helm_values_give_commands_that_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(keys.ENVIRONMENT, keys.generate())
+    flags = flags_by_module("helm-values.yaml")
     frontend, _ = cli.split_args(flags["sglang_kevlar.launch_server"])
     group, _ = join_config.split_args(flags["sglang_kevlar.launch_worker_group"])
     assert (frontend.hang_timeout, group.given["disable_features"]) == (99, ("reset",))
+
+
+@needs_helm
+def test_helm_values_for_sglang_0_5_give_flags_that_sglang_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(keys.ENVIRONMENT, keys.generate())
+    args = parsed_by_sglang(flags_by_module("helm-values-ffe13d11.yaml")["sglang_kevlar.launch_server"])
+    assert (args.tp_size, args.attn_dp_size, args.tool_call_parser, args.max_device_loras) == (4, 2, "qwen", 3)

@@ -19,6 +19,7 @@ from sglang_kevlar.config import cli, deleted_settings, support_matrix
 from sglang_kevlar.config.flag_values import at_least, port
 from sglang_kevlar.config.given_flags import declared_values, options, ours, read_file, with_file, with_negations
 from sglang_kevlar.config.support_table import DROPPED, Dropped
+from sglang_kevlar.upstream.adapter import removed_options
 from sglang_kevlar.upstream.releases import UpstreamMismatchError
 
 #: Flags whose value is a local directory or a name on a model hub.
@@ -138,17 +139,22 @@ def accepting_extra_flags(dropped: Sequence[Dropped] = DROPPED) -> Iterator[list
             arity: Any = {"nargs": "+"} if values else {"action": "store_true"}
             parser.add_argument(name, default=argparse.SUPPRESS, help=argparse.SUPPRESS, **arity)
         for row in dropped:
-            if row.field not in support_matrix.known_fields():
-                _add_ignored_flag(parser, row, notes)
+            _add_ignored_flag(parser, row, notes)
 
     ServerArgs.add_cli_args = staticmethod(add_all)
     # SGLang would read the file in the locale's encoding, and turn an entry without a value into the text "None".
-    ConfigArgumentMerger._parse_yaml_config = lambda _, file: read_file(file)
+    ConfigArgumentMerger._parse_yaml_config = lambda _, file: _entries_for_sglang(file)
     try:
         yield notes
     finally:
         ServerArgs.add_cli_args = staticmethod(add_cli_args)
         ConfigArgumentMerger._parse_yaml_config = parse_file
+
+
+def _entries_for_sglang(file: str) -> dict[str, Any]:
+    """The entries of a --config file, without removed switches that are off. SGLang would refuse those too."""
+    removed = {*removed_options.removed_switches(), *removed_options.GONE}
+    return {key: entry for key, entry in read_file(file).items() if entry is not False or f"--{key}" not in removed}
 
 
 def _add_ignored_flag(parser: argparse.ArgumentParser, row: Dropped, notes: list[str]) -> None:
