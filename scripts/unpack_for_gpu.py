@@ -3,7 +3,8 @@
 
     python3 unpack.py [FOLDER]        default: /tmp/kevlar-gpu
 
-Pieces may arrive one by one. Each run stores the pieces that are present, and unpacks the bundle once it is complete.
+Pieces may arrive one by one. Each run stores the pieces that are present. Once all have arrived, it makes a virtual
+environment of the bundle, and of those packages of the running Python that the bundle leaves to the machine.
 """
 
 from __future__ import annotations
@@ -11,32 +12,55 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import lzma
 import shutil
+import subprocess
 import sys
-import tarfile
+import sysconfig
+import venv
+from concurrent.futures import ThreadPoolExecutor
+from importlib import metadata
 from pathlib import Path
 
 ENVIRONMENT = """\
-export PYTHONPATH="{folder}/site${{PYTHONPATH:+:$PYTHONPATH}}" KEVLAR_TEST_MODELS="{folder}/models"
-# That machine's PyTorch may be another one than SGLang pins.
-export SGLANG_SKIP_SGL_KERNEL_VERSION_CHECK=1 SGLANG_UNIFIED_RADIX_TREE_CORE_BACKEND=python
+# Source this in the checkout.
+export KEVLAR_VENV="{folder}/venv" KEVLAR_TEST_MODELS="{folder}/models" PYTHONPATH="$PWD/python"
+export PATH="{folder}/venv/bin:$PATH"
 """
+#: Without bytecode, each of a server's processes would compile these at the same time.
+LARGE_PACKAGES = ["torch", "sglang", "transformers", "triton", "openai"]
 
 
-class Pieces(io.RawIOBase):
-    """Reads several files as one stream."""
+def extract(pieces: list[Path], chunk_bytes: list[int], folder: Path) -> None:
+    data = io.BytesIO(b"".join(piece.read_bytes() for piece in pieces))
+    with subprocess.Popen(["tar", "--no-same-owner", "-xC", folder], stdin=subprocess.PIPE) as tar:
+        assert tar.stdin is not None
+        with ThreadPoolExecutor() as threads:
+            tar.stdin.writelines(threads.map(lzma.decompress, map(data.read, chunk_bytes)))
+    if tar.returncode:
+        sys.exit(f"the bundle cannot be unpacked into {folder}")
 
-    def __init__(self, files: list[Path]) -> None:
-        self._left = files
-        self._open = io.BytesIO()
 
-    def readable(self) -> bool:
-        return True
+def link_packages(names: list[str], site: Path) -> None:
+    """Link the running Python's packages into ``site``, where PyTorch looks for CUDA's libraries beside itself."""
+    for package in (package for name in names for package in metadata.distributions(name=name)):
+        files = [file for file in package.files or () if file.parts[0] != ".."]
+        # CUDA's packages share the folder "nvidia" with the bundle's NCCL.
+        for top in {Path(*file.parts[: 2 if file.parts[0] == "nvidia" else 1]) for file in files}:
+            if not (site / top).exists():
+                (site / top).symlink_to(str(package.locate_file(top)))
 
-    def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
-        while not (count := self._open.readinto(buffer)) and self._left:
-            self._open = self._left.pop(0).open("rb")  # type: ignore[assignment]
-        return count
+
+def make_environment(folder: Path, of_the_machine: list[str]) -> None:
+    site, environment = folder / "site", folder / "venv"
+    venv.create(environment, symlinks=True)
+    own_site = Path(sysconfig.get_path("purelib", "venv", {"base": environment}))
+    own_site.rmdir()
+    own_site.symlink_to(site)
+    link_packages(of_the_machine, site)
+    packages = [site / name for name in LARGE_PACKAGES]
+    subprocess.run([sys.executable, "-m", "compileall", "-qq", "-j0", *packages], capture_output=True)
+    (folder / "environment").write_text(ENVIRONMENT.format(folder=folder))
 
 
 def main() -> str | None:
@@ -44,20 +68,16 @@ def main() -> str | None:
     folder = Path(sys.argv[1] if len(sys.argv) > 1 else "/tmp/kevlar-gpu").resolve()
     verified = folder / "pieces"
     verified.mkdir(parents=True, exist_ok=True)
-    sums: dict[str, str] = json.loads((here / "pieces.json").read_text())
-    missing = []
+    manifest = json.loads((here / "pieces.json").read_text())
+    sums: dict[str, str] = manifest["pieces"]
     for name, digest in sums.items():
-        if (here / name).exists():
-            shutil.copy(here / name, verified / name)
-        if not (verified / name).exists() or hashlib.sha256((verified / name).read_bytes()).hexdigest() != digest:
-            missing.append(name)
-    if missing:
+        if (here / name).exists() and hashlib.sha256((here / name).read_bytes()).hexdigest() == digest:
+            shutil.copy(here / name, verified / digest)
+    if missing := [name for name, digest in sums.items() if not (verified / digest).exists()]:
         return f"{len(sums) - len(missing)} of {len(sums)} pieces are here; missing: {' '.join(missing)}"
-    with tarfile.open(fileobj=io.BufferedReader(Pieces([verified / name for name in sums])), mode="r|xz") as packed:
-        # Debian's Python 3.11 has no filters yet. The checksums say that the pieces are ours.
-        packed.extractall(folder, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
+    extract([verified / digest for digest in sums.values()], manifest["chunk_bytes"], folder)
     shutil.rmtree(verified)
-    (folder / "environment").write_text(ENVIRONMENT.format(folder=folder))
+    make_environment(folder, manifest["of_the_machine"])
     print(f"unpacked; next: . {folder}/environment")
     return None
 
