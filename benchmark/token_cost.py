@@ -25,7 +25,7 @@ import report
 from plain_stand_in import text_of
 from servers import ROOT, Launch, StandIn, cpu_seconds
 from sglang_kevlar.config import keys
-from sglang_kevlar.core.carried_record import OFFER_FIELD
+from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD
 from sglang_kevlar.verify.launch import START_TIMEOUT
 
 #: tokens of an answer, and of one that costs little more than its request

@@ -27,9 +27,9 @@ from sglang_kevlar.core.journal import Attempt, Entry, Journal
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
 from sglang_kevlar.core.prefix_index import BLOCK
 from sglang_kevlar.core.queue_report import LAST_NEW_TOKEN_RATIO, RankReport
-from sglang_kevlar.core.sibling_report import SiblingReport
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.pod_protocol.sibling_report import SiblingReport
 from sglang_kevlar.router.workers.monitor import FULL_KV_SHARE, POLL_INTERVAL_S
 from sglang_kevlar.router.workers.queue_signs import QueueSigns, Watch
 from sglang_kevlar.router.workers.silence import RankLoad

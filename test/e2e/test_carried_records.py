@@ -20,7 +20,7 @@ from safetensors.torch import load_file, save_file
 from kevlar_testing.carried_streams import CarriedStream
 from kevlar_testing.e2e.pods import MODEL_NAME, KevlarPod, running_siblings
 from sglang_kevlar.config import keys
-from sglang_kevlar.core.carried_record import COUNTS_LINE_START, OFFER_FIELD, VERSION
+from sglang_kevlar.pod_protocol.carried_record import COUNTS_LINE_START, OFFER_FIELD, VERSION
 from sglang_kevlar.streams.carried.lines import Lines
 
 pytestmark = pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The router's part of a carried record (`core.carried_record`), for tests that cut a stream wherever they like."""
+"""The router's part of a carried record (`pod_protocol.carried_record`), for tests that cut a stream anywhere."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from zlib import crc32
 
 import httpx
 
-from sglang_kevlar.core.carried_record import (
+from sglang_kevlar.pod_protocol.carried_record import (
     COUNTS_LINE_START,
     LINE_START,
     RECORD_HEADER,

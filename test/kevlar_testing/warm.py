@@ -397,13 +397,14 @@ def _import_all() -> None:
         "cluster.join",
         "upstream.saved_args",
         "kv.server_plugin",
+        "http_common.admin_port",
         "router.server_plugin",
         "streams.peers.server_plugin",
         "streams.shared_port.server_plugin",
     ):
         importlib.import_module(f"sglang_kevlar.{module}")
     importlib.import_module("sglang_kevlar.features.preparation").plugins()  # for the imports
-    for module in ("endpoints", "middleware", "admin_port", "engine_launch"):
+    for module in ("endpoints", "middleware", "engine_launch"):
         importlib.import_module(f"sglang_kevlar.server.{module}")
     # SGLang refuses a host tier unless 10 GiB stay free beside it, which depends on what else runs on the machine.
     importlib.import_module("sglang.srt.mem_cache.pool_host.base").HICACHE_HOST_MEMORY_RESERVE_BYTES = 1 << 30

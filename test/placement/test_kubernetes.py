@@ -132,7 +132,7 @@ def test_no_probe_kills_a_frontend_that_has_no_groups() -> None:
 def test_the_frontend_readiness_probe_does_not_depend_on_groups() -> None:
     torchvision_shim.install()
     pytest.importorskip("sglang")
-    from sglang_kevlar.server.probe_paths import FRONTEND_READY
+    from sglang_kevlar.http_common.probe_paths import FRONTEND_READY
 
     assert container(FRONTENDS)["readinessProbe"]["httpGet"] == {"path": FRONTEND_READY, "port": "http"}
 

@@ -19,7 +19,18 @@ import sglang_kevlar
 from kevlar_testing.packages import FEATURES
 
 ROOT = Path(sglang_kevlar.__file__).parent
-BASE = ["version", "core", "upstream", "config", "observability", "runtime", "worker", "server"]
+BASE = [
+    "version",
+    "pod_protocol",
+    "core",
+    "upstream",
+    "config",
+    "observability",
+    "runtime",
+    "http_common",
+    "worker",
+    "server",
+]
 #: Each package imports only those before it. Commands and tools come last, in any order.
 ORDER = [*BASE, *FEATURES]
 
@@ -78,8 +89,7 @@ def test_no_import_is_part_of_a_cycle():
             "sglang,torch",
             [
                 *("router.workers", "router.shared", "router.relay", "core.routing", "observability", "config.keys"),
-                *("server.limits", "server.access", "server.probe_paths", "server.request_ids"),
-                "server.error_formats",
+                "http_common",
             ],
             id="parts-of-a-router",
         ),

@@ -26,12 +26,13 @@ from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.marks import Mark
 from sglang_kevlar.devices.server_plugin import DevicesPlugin
 from sglang_kevlar.engine import to_flags
+from sglang_kevlar.http_common import error_formats, probe_paths
+from sglang_kevlar.http_common.error_formats import Framing
 from sglang_kevlar.integrity.service import IntegrityService
 from sglang_kevlar.observability import dashboard, events
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.workers.discovery import routes as workers
-from sglang_kevlar.server import endpoints, error_formats, probe_paths, tracing
-from sglang_kevlar.server.error_formats import Framing
+from sglang_kevlar.server import endpoints, tracing
 from sglang_kevlar.server.feature_switches import SwitchesPlugin
 from sglang_kevlar.streams.resumable import endpoints as stream_endpoints
 from sglang_kevlar.weights import trainer_routes

@@ -8,7 +8,7 @@ from typing import Any
 
 import aiohttp
 
-from sglang_kevlar.server.event_splitter import EVENT_END, EventSplitter, EventTooLongError
+from sglang_kevlar.http_common.event_splitter import EVENT_END, EventSplitter, EventTooLongError
 
 #: Keep-alive timeout of idle connections. SGLang closes them after 5 s, and loses a request sent at that moment.
 KEEPALIVE_TIMEOUT_S = 2

@@ -788,7 +788,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         str | None,
         Flag("Private key file for --client-cert-path.", flag_values.readable, metavar="FILE", relay_mode=True),
     ] = None
-    # See `server.limits`.
+    # See `http_common.limits`.
     max_concurrent_requests: Annotated[
         int,
         Flag(

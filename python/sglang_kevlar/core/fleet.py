@@ -24,11 +24,6 @@ GIVEN_BACK = Failure(
     RETRY_AFTER_S,
 )
 
-#: SGLang-Kevlar's router sends this header with each request to a worker.
-ROUTER_HEADER = b"x-kevlar-router"
-#: A field in the body of ``/ready``: `ReplicaOutage.lost_for_s`.
-NO_REPLICA_FIELD = "no_replica_s"
-
 
 class ReplicaOutage:
     """Since when none of a server's replicas has served.

@@ -25,9 +25,9 @@ from sglang_kevlar.core.prefill_time import PrefillTime
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.settings import FailoverSettings
-from sglang_kevlar.core.sibling_report import SiblingReport
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
+from sglang_kevlar.pod_protocol.sibling_report import SiblingReport
 
 if TYPE_CHECKING:
     from sglang_kevlar.core.group_messages import KillGroupMessage
@@ -127,7 +127,7 @@ class GroupLifecycle:
         self.shadow_holder: int | None = None
         #: of an external worker that has siblings: its last report, which stays when the epoch ends
         self.sibling: SiblingReport | None = None
-        #: of such a worker: what shows that it is about to exit on purpose (`core.handover`); empty if nothing does
+        #: of such a worker: what shows that it will exit on purpose (`pod_protocol.handover`); empty if nothing does
         self.ending = ""
         #: whether a client has got a token from this epoch
         self.has_delivered = False

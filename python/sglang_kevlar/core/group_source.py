@@ -19,14 +19,13 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.faults import Fault, Step
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
-from sglang_kevlar.core.handover import Handover
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
 from sglang_kevlar.core.queue_report import ReportedQueue
@@ -34,6 +33,16 @@ from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.core.step_times import StepCounters
 
 logger = logging.getLogger(__name__)
+
+
+class Handover(Protocol):
+    """The router's side of `pod_protocol.handover`, for one epoch of a worker."""
+
+    #: whether the worker is sending what its holder lacks
+    is_sending: bool
+
+    def begin(self) -> bool:
+        """Start the handover, unless it is under way. Returns whether requests may leave now."""
 
 
 class ChannelFullError(Exception):

@@ -1,8 +1,8 @@
 """The marks of a response: what its client has to know about a result that may be wrong or incomplete.
 
 A mark is a kind and a reason. `Journal.add_mark` sets it, at any time before the request's last output. From there it
-reaches the client on every API (`server.response_marks`), a frontend that takes the request over, and a sibling that
-has lent its replica. So a new kind needs only its name here, and a row in docs/reference/api.md.
+reaches the client on every API (`http_common.response_marks`), a frontend that takes the request over, and a sibling
+that has lent its replica. So a new kind needs only its name here, and a row in docs/reference/api.md.
 """
 
 from __future__ import annotations

@@ -20,8 +20,8 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import HOLDING_DRAIN_OWNERS, GroupLifecycle
 from sglang_kevlar.devices.pool import DevicePool, ServerState, indispensable
 from sglang_kevlar.devices.protocol import BUSY_INTERVAL_S, HostReport, Orders
+from sglang_kevlar.http_common.admin_routes import error_response
 from sglang_kevlar.observability.rare_log import RareLog
-from sglang_kevlar.server.admin_routes import error_response
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin, StartupWatch
 from sglang_kevlar.upstream.adapter import http_api
 

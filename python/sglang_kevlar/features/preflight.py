@@ -13,9 +13,9 @@ from pathlib import Path
 from sglang_kevlar.config import cli, given_flags
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.http_common import certificates
 from sglang_kevlar.runtime.launcher import listeners
 from sglang_kevlar.runtime.processes import run_dir
-from sglang_kevlar.server import certificates
 
 _TLS_FLAGS = ("--ssl-certfile", "--ssl-keyfile", "--ssl-keyfile-password", "--ssl-ca-certs")
 

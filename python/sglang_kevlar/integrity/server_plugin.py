@@ -10,6 +10,7 @@ from fastapi import FastAPI
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
+from sglang_kevlar.http_common.service import Service
 from sglang_kevlar.integrity import known_answer
 from sglang_kevlar.integrity.auditor import Auditor
 from sglang_kevlar.integrity.memory import AuditMemory
@@ -20,7 +21,7 @@ from sglang_kevlar.integrity.service import IntegrityService
 from sglang_kevlar.integrity.sglang_probes import SglangProbes
 from sglang_kevlar.integrity.traffic import Traffic
 from sglang_kevlar.integrity.wrong_answers import mark_group
-from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service
+from sglang_kevlar.server.plugin import Frontend, ServerPlugin
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import http_api
 

@@ -8,9 +8,9 @@ from typing import Protocol
 from fastapi import FastAPI, HTTPException
 from fastapi.responses import JSONResponse, Response
 
+from sglang_kevlar.http_common.admin_routes import AddAdminRoute, error_response
 from sglang_kevlar.integrity.report import IntegrityReport, Json
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.server.admin_routes import AddAdminRoute, error_response
 
 PATH = "/kevlar/audit"
 _OFF = "audits are off: worker groups need --audit-share above 0, and external workers need --audit-workers"

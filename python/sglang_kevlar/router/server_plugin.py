@@ -12,6 +12,8 @@ from sglang.srt.server_args import ServerArgs
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_source import Channel, GroupSource
 from sglang_kevlar.core.membership import Event
+from sglang_kevlar.http_common.midstream_errors import RelayedResponses
+from sglang_kevlar.http_common.service import Service
 from sglang_kevlar.integrity.server_plugin import IntegrityPlugin
 from sglang_kevlar.router.relay.service import Relay
 from sglang_kevlar.router.token_mode import middleware
@@ -27,8 +29,7 @@ from sglang_kevlar.router.workers.discovery.pod_watch import pod_watches
 from sglang_kevlar.router.workers.known_answers import compare_workers
 from sglang_kevlar.router.workers.probe import FirstWorkerProbe
 from sglang_kevlar.server.failover import MakeHooks
-from sglang_kevlar.server.midstream_errors import RelayedResponses
-from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service, StartupWatch
+from sglang_kevlar.server.plugin import Frontend, ServerPlugin, StartupWatch
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import http_api
 

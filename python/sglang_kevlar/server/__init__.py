@@ -6,6 +6,6 @@ starts the process, and `tokenizer_manager`, which connects SGLang's code to our
 * `failover` adapts the package `core` to SGLang's messages. `output_processor` journals the groups' outputs, and
   `output_mixin` hands them to SGLang's code.
 * `control_requests` sends flushes and other control requests to all groups.
-* `middleware` and `error_formats` tell clients about failures. `endpoints` and `admin_mixin` are for operators.
+* `middleware` tells clients about failures. `endpoints` and `admin_mixin` are for operators.
 * `plugin` lists the hooks through which features join. This package imports no feature.
 """

@@ -19,12 +19,12 @@ from sglang.srt.managers.io_struct import (
 
 from sglang_kevlar.core.group_lifecycle import DrainOwner, GroupLifecycle
 from sglang_kevlar.core.groups import WorkerGroups
+from sglang_kevlar.http_common.group_admin import GroupAdmin
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.runtime.processes import full_disks
 from sglang_kevlar.server.endpoints import first_success
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fan_out import RefusedCallError
-from sglang_kevlar.server.group_admin import GroupAdmin
 from sglang_kevlar.server.plugin import OtherFrontends, Rollout, ServerPlugin
 from sglang_kevlar.server.saved_drains import SavedDrains
 from sglang_kevlar.upstream import hub

@@ -1,4 +1,4 @@
-"""Adds `server.admin_routes` to SGLang's application, and makes its health routes account for several worker groups."""
+"""Adds `http_common.admin_routes` to SGLang's application, and makes its health routes account for several groups."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from sglang.srt.managers.tokenizer_manager import ServerStatus
 
 from sglang_kevlar.core.context_limits import ContextLimits
 from sglang_kevlar.core.group_limits import UNLIMITED
-from sglang_kevlar.server import admin_routes
+from sglang_kevlar.http_common import admin_routes
 from sglang_kevlar.upstream.adapter import http_api
 
 logger = logging.getLogger(__name__)

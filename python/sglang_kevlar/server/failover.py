@@ -8,6 +8,7 @@ from typing import Any, TypeAlias, TypeVar
 from sglang.srt.managers.io_struct import AbortReq, TokenizedGenerateReqInput
 
 from sglang_kevlar.config.plan import LaunchPlan
+from sglang_kevlar.core.attribution_line import AttributionLine
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.groups import WorkerGroups
@@ -15,9 +16,9 @@ from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.resumability import ModelFacts, non_resumable_reason
+from sglang_kevlar.http_common.routing_hints import chosen_group, routing_key
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.server.attribution_line import AttributionLine
 from sglang_kevlar.server.client_sessions import ClientSessions
 from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.first_start import StartHooks
@@ -25,7 +26,6 @@ from sglang_kevlar.server.in_flight import SglangRequest, TokenizedRequest
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.server.output_processor import OutputProcessor
 from sglang_kevlar.server.response_sink import ResponseSink
-from sglang_kevlar.server.routing_hints import chosen_group, routing_key
 from sglang_kevlar.upstream import state
 
 HookT = TypeVar("HookT", bound=RequestHooks)

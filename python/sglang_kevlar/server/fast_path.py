@@ -15,14 +15,13 @@ from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import msgspec
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.carried_record import LINE_START
 from sglang_kevlar.core.journal import Entry, Journal
+from sglang_kevlar.http_common.client_connection import ClientConnection
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
-from sglang_kevlar.server.keep_alive import KeepAlive
+from sglang_kevlar.pod_protocol.carried_record import LINE_START
 
 if TYPE_CHECKING:
     from sglang.srt.managers.tokenizer_manager import ReqState
@@ -31,15 +30,12 @@ if TYPE_CHECKING:
 
 _encode_json = msgspec.json.Encoder().encode
 
-#: key of the `ClientConnection` in the ASGI scope
-SCOPE_KEY = "kevlar.connection"
-
 #: takes SGLang's state of a request and its number of output tokens; None without metrics
 CountTokens: TypeAlias = "Callable[[ReqState, int], None] | None"
 
 
 class CarriedLines(Protocol):
-    """The record that a stream carries (`core.carried_record`), as the fast path writes it."""
+    """The record that a stream carries (`pod_protocol.carried_record`), as the fast path writes it."""
 
     def add_text(self, entry: Entry, text: str, tokens: Sequence[int], joins_last: bool) -> bool:
         """Record an output. ``joins_last``: it shares an event with the one before.
@@ -62,48 +58,6 @@ def synced_state(obj: Any, states: Mapping[str, ReqState], journal: Journal) -> 
     if entry is None or state.out_list or len(state.output_ids) != len(entry.delivered):
         return None
     return state, entry
-
-
-class ClientConnection:
-    """The server's end of a client's connection, for the duration of one request."""
-
-    __slots__ = ("cycle", "keep_alive", "last")
-
-    def __init__(self, send: Any, keep_alive_s: float = 0.0, headers: Sequence[tuple[bytes, bytes]] = ()) -> None:
-        self.keep_alive = KeepAlive(send, keep_alive_s, headers)
-        #: uvicorn's request cycle; other HTTP servers do not expose their connection
-        self.cycle: Any = getattr(send, "__self__", None)
-        #: the last piece of the response that was written
-        self.last = b""
-
-    async def send(self, message: Message) -> None:
-        await self.keep_alive.send(message)
-        self.last = message.get("body", b"")
-
-    @property
-    def takes_pieces(self) -> bool:
-        """Whether pieces of a response may be written past ``send``: each is a chunk of HTTP/1.1."""
-        is_chunked = getattr(self.cycle, "chunked_encoding", None) is True and hasattr(self.cycle, "flow")
-        return is_chunked and not getattr(self.cycle, "response_complete", False)
-
-
-class ClientConnections:
-    """The outermost ASGI layer. It puts a `ClientConnection` into the scope of each request."""
-
-    def __init__(self, app: ASGIApp, keep_alive_s: float) -> None:
-        self._app = app
-        self._keep_alive_s = keep_alive_s
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
-            await self._app(scope, receive, send)
-            return
-        connection = ClientConnection(send, self._keep_alive_s, scope["headers"])
-        try:
-            # A copy of the scope, because the connection refers to the original: together they would be a cycle.
-            await self._app({**scope, SCOPE_KEY: connection}, receive, connection.send)
-        finally:
-            connection.keep_alive.stop()
 
 
 class FastPathStream:

@@ -9,7 +9,8 @@ from typing import Any, TypeAlias
 from sglang.srt.entrypoints.openai.serving_chat import OpenAIServingChat
 from sglang.srt.entrypoints.openai.serving_completions import OpenAIServingCompletion
 
-from sglang_kevlar.server.fast_path import SCOPE_KEY, FastPathStream
+from sglang_kevlar.http_common.client_connection import SCOPE_KEY
+from sglang_kevlar.server.fast_path import FastPathStream
 from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.upstream.adapter import messages_api
 

@@ -22,8 +22,8 @@ from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.http_common.admin_routes import error_response
 from sglang_kevlar.runtime.switch_files import SwitchFiles
-from sglang_kevlar.server.admin_routes import error_response
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import http_api

@@ -11,15 +11,16 @@ from starlette.responses import JSONResponse, Response
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.dispatcher import ABORTS_PER_ITERATION
-from sglang_kevlar.core.fleet import GIVEN_BACK, NO_REPLICA_FIELD, ROUTER_HEADER, ReplicaOutage, stays_as_suspect
+from sglang_kevlar.core.fleet import GIVEN_BACK, ReplicaOutage, stays_as_suspect
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
+from sglang_kevlar.http_common.admin_routes import status_response
+from sglang_kevlar.http_common.probe_paths import FRONTEND_READY
+from sglang_kevlar.pod_protocol.outage import NO_REPLICA_FIELD, ROUTER_HEADER
 from sglang_kevlar.server import kubelet_probes, middleware
-from sglang_kevlar.server.admin_routes import status_response
 from sglang_kevlar.server.canary import CanarySender
 from sglang_kevlar.server.outcome import RequestOutcome, outcome_of
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin
-from sglang_kevlar.server.probe_paths import FRONTEND_READY
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -13,11 +13,11 @@ from typing import Any, Protocol, TypeAlias
 from sglang.srt.managers import io_struct
 from sglang.srt.managers.io_struct import TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
 
+from sglang_kevlar.core.attribution_line import AttributionLine
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.server import media
-from sglang_kevlar.server.attribution_line import AttributionLine
 from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.worker.messages import as_resumed

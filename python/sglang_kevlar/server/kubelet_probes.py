@@ -7,7 +7,7 @@ another path, then ``/health`` is taken for liveness. A path that is probed alon
 
 from __future__ import annotations
 
-from sglang_kevlar.server.probe_paths import FRONTEND_READY
+from sglang_kevlar.http_common.probe_paths import FRONTEND_READY
 
 USER_AGENT = b"kube-probe/"
 

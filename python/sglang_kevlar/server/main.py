@@ -31,7 +31,8 @@ from sglang_kevlar.upstream import hub
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
 
-    from sglang_kevlar.server.plugin import ServerPlugin, Service
+    from sglang_kevlar.http_common.service import Service
+    from sglang_kevlar.server.plugin import ServerPlugin
     from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 
 #: With Python's default threshold, nearly every decode step of 4,000 streams triggers a collection, which takes a third
@@ -110,33 +111,35 @@ def serve(
     """
     from sglang.srt.entrypoints import http_server
 
-    from sglang_kevlar.runtime.monitor.loop_heartbeat import Repeated, beats
-    from sglang_kevlar.server import (
+    from sglang_kevlar.http_common import (
         access,
         admin_port,
         certificates,
         connections,
         early_keep_alive,
+        http_protocol,
+        messages_key,
+        probe_paths,
+        request_ids,
+        routing_hints,
+    )
+    from sglang_kevlar.http_common.client_connection import ClientConnections
+    from sglang_kevlar.runtime.garbage import CollectAfterFailover
+    from sglang_kevlar.runtime.monitor.loop_heartbeat import Repeated, beats
+    from sglang_kevlar.server import (
+        app_limits,
         endpoints,
         event_publishers,
-        http_protocol,
-        limits,
         listen_sockets,
-        messages_key,
         middleware,
         path_check,
         path_labels,
         present_limits,
-        probe_paths,
         refused_routes,
-        request_ids,
-        routing_hints,
         tool_call_text,
         warmup,
     )
     from sglang_kevlar.server.engine_launch import GroupsEngine
-    from sglang_kevlar.server.fast_path import ClientConnections
-    from sglang_kevlar.server.garbage import CollectAfterFailover
     from sglang_kevlar.server.startup_banner import log_startup_banner
     from sglang_kevlar.upstream import contract
     from sglang_kevlar.upstream.adapter import http_api
@@ -169,7 +172,7 @@ def serve(
     http_api.keep_key_check_outermost(app)
     keys = access.Keys.of_launch(server_args, args, paths.secret)
     access.install(app, keys)
-    limits.install(app, args, manager.metrics, manager.failover.slots)
+    app_limits.install(app, args, manager.metrics, manager.failover.slots)
     early_keep_alive.install(app, args)
     request_ids.install(app, args)
     probe_paths.install(app, args.only_routes)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.queue_rules import DISPLACED, QUEUE_FULL, WAITING_TIMEOUT
-from sglang_kevlar.server.body_limit import BODY_COPIES, LARGE_BODIES_BUDGET_BYTES, memory_for_bodies
+from sglang_kevlar.http_common.body_limit import BODY_COPIES, LARGE_BODIES_BUDGET_BYTES, memory_for_bodies
 from sglang_kevlar.server.outcome import RequestOutcome
 
 #: Finalizers free the memory, in any thread, so the first request in the queue polls.

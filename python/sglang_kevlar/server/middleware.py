@@ -11,7 +11,7 @@ middleware:
 * If a stream fails later, it sends one error event in place of the rest, and no normal terminator (``[DONE]``,
   ``message_stop``, ``done``).
 * It adds a retry header to every 5xx, and OpenAI's ``error`` object to SGLang's error responses.
-* It adds the request's marks to a response (`server.response_marks`).
+* It adds the request's marks to a response (`http_common.response_marks`).
 * It cancels a generation endpoint once the client has disconnected or received an error.
 * It passes everything else through unchanged.
 """
@@ -33,9 +33,8 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
-from sglang_kevlar.server import background_marks, client_errors, response_marks
-from sglang_kevlar.server.body_limit import BodyLimit
-from sglang_kevlar.server.error_formats import (
+from sglang_kevlar.http_common import response_marks
+from sglang_kevlar.http_common.error_formats import (
     EXPOSED_HEADERS,
     FRAMING_OF_ENDPOINT,
     OPENAI_ENDPOINTS,
@@ -43,7 +42,9 @@ from sglang_kevlar.server.error_formats import (
     retry_header,
     with_openai_error,
 )
-from sglang_kevlar.server.midstream_errors import StartedResponse, is_stream
+from sglang_kevlar.http_common.midstream_errors import StartedResponse, is_stream
+from sglang_kevlar.server import background_marks, client_errors
+from sglang_kevlar.server.app_limits import BodyLimit
 from sglang_kevlar.server.outcome import OFFSET_KEY, SCOPE_KEY, RequestOutcome
 from sglang_kevlar.server.plugin import ServerPlugin
 

@@ -18,8 +18,9 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.version_spans import VersionStarts, spans_of
 from sglang_kevlar.core.weight_labels import true_labels
+from sglang_kevlar.http_common import response_marks
 from sglang_kevlar.observability.events import Redirect
-from sglang_kevlar.server import aborted_output, response_marks
+from sglang_kevlar.server import aborted_output
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.server.output_processor import SKIPPED_RID

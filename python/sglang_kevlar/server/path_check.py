@@ -11,7 +11,7 @@ import re
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server.error_formats import refusal
+from sglang_kevlar.http_common.error_formats import refusal
 
 CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f]")
 _REFUSED = Failure(400, "the request's path contains a control character", "invalid")

@@ -25,11 +25,12 @@ if TYPE_CHECKING:
     from sglang_kevlar.core.in_flight import Call
     from sglang_kevlar.core.membership import Event
     from sglang_kevlar.core.weights_name import WeightsName
+    from sglang_kevlar.http_common.midstream_errors import RelayedResponses
+    from sglang_kevlar.http_common.service import Service
     from sglang_kevlar.observability.metrics import NoMetrics
     from sglang_kevlar.server.calls import ActiveCalls
     from sglang_kevlar.server.control_requests import ControlRequests, FlushStoredKv
     from sglang_kevlar.server.failover import MakeHooks, SglangFailover
-    from sglang_kevlar.server.midstream_errors import RelayedResponses
 
 T = TypeVar("T")
 
@@ -56,14 +57,6 @@ class Frontend:
     #: returns the number of ranks in all worker groups, including lost ones; external workers have none
     count_ranks: Callable[[], int]
     metrics: NoMetrics
-
-
-class Service(Protocol):
-    """Runs as long as the HTTP server does."""
-
-    def start(self) -> None: ...
-
-    async def close(self) -> None: ...
 
 
 class StartupWatch(Protocol):
@@ -234,7 +227,7 @@ class ServerPlugin:
     def update_metrics(self) -> None:
         """Called every few seconds with --enable-metrics."""
 
-    # ---- shutdown after SIGTERM (`server.graceful_shutdown`) -----------------------------------------------------
+    # ---- shutdown after SIGTERM (`http_common.graceful_shutdown`) ------------------------------------------------
 
     def begin_drain(self) -> None:
         """The frontend is about to refuse new requests."""

@@ -17,7 +17,7 @@ from fastapi.responses import Response
 from sglang_kevlar.core.context_limits import ContextLimits
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.core.interfaces import RequestHooks
-from sglang_kevlar.server import model_cards
+from sglang_kevlar.http_common import model_cards
 from sglang_kevlar.server.endpoints import wrap_routes
 
 

@@ -13,7 +13,7 @@ from fastapi.routing import APIRoute
 from sglang.srt.utils.auth import AuthLevel
 
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server.error_formats import own_refusal
+from sglang_kevlar.http_common.error_formats import own_refusal
 from sglang_kevlar.upstream import state
 from sglang_kevlar.upstream.adapter import http_api
 

@@ -39,6 +39,7 @@ from sglang.srt.runtime_context import get_lora
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
+from sglang_kevlar.core.attribution_line import AttributionLine
 from sglang_kevlar.core.failure import Failure, InvalidRequestError
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Channel
@@ -49,6 +50,10 @@ from sglang_kevlar.core.membership import Event, HangReported
 from sglang_kevlar.core.resumability import ModelFacts
 from sglang_kevlar.core.weight_labels import FirstWeights
 from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.http_common import request_ids
+from sglang_kevlar.http_common.body_limit import body_length
+from sglang_kevlar.http_common.graceful_shutdown import GracefulShutdown
+from sglang_kevlar.http_common.group_admin import GroupAdmin
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.history import History
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics, forget_dead_processes, shadow_gauges
@@ -56,10 +61,8 @@ from sglang_kevlar.runtime.monitor.channels import sending_together
 from sglang_kevlar.runtime.monitor.loads import GroupLoadReader
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.runtime.processes.shutdown import Stage
-from sglang_kevlar.server import large_batches, request_ids, schema_cache, thread_pools
+from sglang_kevlar.server import large_batches, schema_cache, thread_pools
 from sglang_kevlar.server.admin_mixin import AdminMixin, probed_group
-from sglang_kevlar.server.attribution_line import AttributionLine
-from sglang_kevlar.server.body_limit import body_length
 from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry, RouterAdapterRegistry
 from sglang_kevlar.server.client_errors import BAD_VALUE_ERRORS, misread
 from sglang_kevlar.server.client_sessions import OPEN_RETRY_S, OPEN_TIMEOUT_S
@@ -67,9 +70,8 @@ from sglang_kevlar.server.control_requests import ControlRequests
 from sglang_kevlar.server.crash_dumps import CrashDumps
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.fast_path import synced_state
-from sglang_kevlar.server.graceful_shutdown import GracefulShutdown, refuse_during_shutdown
-from sglang_kevlar.server.group_admin import GroupAdmin
 from sglang_kevlar.server.large_batches import LargeBatches, check_sub_request_count, endings
+from sglang_kevlar.server.late_requests import refuse_during_shutdown
 from sglang_kevlar.server.long_prompts import LongPrompts
 from sglang_kevlar.server.media import MediaMemory
 from sglang_kevlar.server.message_validation import check_request

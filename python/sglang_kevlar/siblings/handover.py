@@ -1,4 +1,4 @@
-"""The server's side of `core.handover`: the router's call, and how long a server that shuts down stays for it."""
+"""The server's side of `pod_protocol.handover`: the router's call, and how long a stopping server stays for it."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.fleet import ROUTER_HEADER
-from sglang_kevlar.core.handover import SEND_TIMEOUT_S
+from sglang_kevlar.pod_protocol.handover import SEND_TIMEOUT_S
+from sglang_kevlar.pod_protocol.outage import ROUTER_HEADER
 
 #: A router that has polled within this time before SIGTERM gets as long to notice it. It polls each second.
 NOTICE_S = 3.0

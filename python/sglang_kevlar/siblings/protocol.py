@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from sglang_kevlar.config.configuration import MAX_RANKS, Configuration, Short, Text
-from sglang_kevlar.core.sibling_report import ServerId
+from sglang_kevlar.pod_protocol.sibling_report import ServerId
 from sglang_kevlar.siblings.locations import Location
 
 #: Raise it with the first change to a message, or to what it carries, after a release.

@@ -13,7 +13,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.interfaces import RequestHooks
-from sglang_kevlar.core.sibling_report import REPORT_FIELD, REPORT_HEADER, SiblingReport
+from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, REPORT_HEADER, SiblingReport
 from sglang_kevlar.siblings.source import SiblingGroups
 
 #: After this long the earlier holder lacks too much, however little a new one has.

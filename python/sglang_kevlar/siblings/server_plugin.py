@@ -20,15 +20,17 @@ from sglang.srt.server_args import ServerArgs
 from sglang_kevlar.cluster import wire
 from sglang_kevlar.config import address_flags, keys
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.core import clock, handover
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_source import GroupSource
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import Event
-from sglang_kevlar.core.sibling_report import SiblingReport
+from sglang_kevlar.http_common.service import Service
+from sglang_kevlar.pod_protocol import handover
+from sglang_kevlar.pod_protocol.sibling_report import SiblingReport
 from sglang_kevlar.server import middleware
 from sglang_kevlar.server.control_requests import is_under_load
-from sglang_kevlar.server.plugin import Frontend, ServerPlugin, Service
+from sglang_kevlar.server.plugin import Frontend, ServerPlugin
 from sglang_kevlar.siblings.borrower import Borrower
 from sglang_kevlar.siblings.dialler import Dialler
 from sglang_kevlar.siblings.handover import ServerHandover

@@ -71,7 +71,7 @@ def register() -> None:
 
 
 def _keep_h11() -> None:
-    """Keep uvicorn on h11. Installing httptools would switch its parser; `server.http_protocol` lists the faults."""
+    """Keep uvicorn on h11. Installing httptools would switch its parser; `http_common.http_protocol` has the faults."""
     from uvicorn.config import HTTP_PROTOCOLS
 
     HTTP_PROTOCOLS["auto"] = HTTP_PROTOCOLS["h11"]

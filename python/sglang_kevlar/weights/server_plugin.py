@@ -12,10 +12,11 @@ from sglang.srt.runtime_context import get_lora, get_serving
 from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.http_common.service import Service
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.control_requests import ControlRequests, FlushStoredKv
 from sglang_kevlar.server.failover import MakeHooks, SglangFailover
-from sglang_kevlar.server.plugin import CallConstraint, Frontend, Rollout, ServerPlugin, Service
+from sglang_kevlar.server.plugin import CallConstraint, Frontend, Rollout, ServerPlugin
 from sglang_kevlar.weights import control_calls, control_guards, trainer_routes
 from sglang_kevlar.weights.admin import WeightsAdmin
 from sglang_kevlar.weights.control_replay import ReplayingControlRequests

@@ -18,7 +18,7 @@ from sglang.srt.managers.io_struct import (
 from starlette.responses import JSONResponse, Response
 
 from sglang_kevlar.config.plan import WEIGHTS_GRACE_S
-from sglang_kevlar.server.admin_routes import error_response, grace_of
+from sglang_kevlar.http_common.admin_routes import error_response, grace_of
 from sglang_kevlar.upstream.adapter import http_api
 from sglang_kevlar.weights.pulled import PullError, pull
 

@@ -22,6 +22,7 @@ import pytest
 from kevlar_testing.e2e import event_per_step
 from kevlar_testing.e2e.sglang_worker import USUAL, SglangWorker
 from kevlar_testing.ports import free_port
+from sglang_kevlar.http_common import response_marks
 from sglang_kevlar.router.relay.resume import routes
 from sglang_kevlar.router.relay.resume.stream import (
     CannotResumeError,
@@ -31,7 +32,6 @@ from sglang_kevlar.router.relay.resume.stream import (
 )
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.workers.server_info import facts_of
-from sglang_kevlar.server import response_marks
 
 TIMEOUT_S = 120
 #: A client would otherwise load the system's certificates, which takes longer than most requests.

@@ -17,7 +17,7 @@ from kevlar_testing.e2e.pods import KevlarPod, running_siblings, wait_for_kv_hol
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config import keys
-from sglang_kevlar.core.sibling_report import REPORT_FIELD, REPORT_HEADER
+from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, REPORT_HEADER
 
 #: the flags of the router without SGLang
 RELAY_MODE = ("--router-mode", "relay")

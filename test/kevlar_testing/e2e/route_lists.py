@@ -6,7 +6,7 @@ import json
 import os
 from pathlib import Path
 
-from sglang_kevlar.server import access
+from sglang_kevlar.http_common import access
 
 #: names the file to which a forked frontend writes its routes
 VARIABLE = "KEVLAR_TEST_ROUTES"

@@ -18,6 +18,7 @@ from kevlar_testing.fakes.mock_worker import Letters, StandIn, answer
 from kevlar_testing.invariants import check_invariants
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.groups import WorkerGroups
+from sglang_kevlar.http_common import access
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.token_mode.resume.channel import TokenModeChannels
@@ -27,7 +28,6 @@ from sglang_kevlar.router.workers.discovery import routes
 from sglang_kevlar.router.workers.discovery.failover_registry import FailoverWorkerRegistry
 from sglang_kevlar.router.workers.source import ExternalWorkers
 from sglang_kevlar.router.workers.table import addresses_from_flags
-from sglang_kevlar.server import access
 from sglang_kevlar.server.failover import ResponseSink
 from sglang_kevlar.upstream.adapter import http_api
 

@@ -19,9 +19,9 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from sglang_kevlar.core import handover
-from sglang_kevlar.core.fleet import NO_REPLICA_FIELD
-from sglang_kevlar.core.sibling_report import REPORT_FIELD, SiblingReport
+from sglang_kevlar.pod_protocol import handover
+from sglang_kevlar.pod_protocol.outage import NO_REPLICA_FIELD
+from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, SiblingReport
 from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
 
 VOCABULARY = 200

@@ -23,15 +23,15 @@ from kevlar_testing.fakes.scripted_http import (
     scripted_http,
 )
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.http_common.access import Keys
+from sglang_kevlar.http_common.admin_port import ExtraPort
+from sglang_kevlar.http_common.http_protocol import HttpProtocol
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.relay.standalone.app import application
 from sglang_kevlar.router.relay.standalone.flags import HttpArgs, Settings
 from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
 from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
 from sglang_kevlar.runtime import launch_secret
-from sglang_kevlar.server.access import Keys
-from sglang_kevlar.server.admin_port import ExtraPort
-from sglang_kevlar.server.http_protocol import HttpProtocol
 
 MODE, REASON, UNPROTECTED = "x-kevlar-mode", "x-kevlar-relay-reason", "x-kevlar-unprotected"
 INFO = {"model_path": "m", "version": "1.0.1", "max_total_num_tokens": 1 << 20, "incremental_streaming_output": True}

@@ -21,8 +21,8 @@ from kevlar_testing.fakes.upstream_app import serving
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.core.membership import GroupReady
+from sglang_kevlar.http_common.client_connection import ClientConnections
 from sglang_kevlar.server import fast_path_hooks
-from sglang_kevlar.server.fast_path import ClientConnections
 from sglang_kevlar.server.middleware import add_outermost
 from sglang_kevlar.streams.carried.server_plugin import CarriedRecordsPlugin
 from sglang_kevlar.streams.resumable.registry import ResumableStreams

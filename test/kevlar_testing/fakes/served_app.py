@@ -7,7 +7,7 @@ import contextlib
 
 import uvicorn
 
-from sglang_kevlar.server import connections
+from sglang_kevlar.http_common import connections
 
 
 class Server(uvicorn.Server):

@@ -16,9 +16,9 @@ patches.install()  # before the patched modules are imported
 
 from sglang_cpu import torchvision_shim  # noqa: E402
 from sglang_kevlar.core.failure import Failure  # noqa: E402
+from sglang_kevlar.http_common.routing_hints import routing_key  # noqa: E402
 from sglang_kevlar.server import middleware  # noqa: E402
 from sglang_kevlar.server.outcome import RequestOutcome, outcome_of  # noqa: E402
-from sglang_kevlar.server.routing_hints import routing_key  # noqa: E402
 from sglang_kevlar.streams.resumable.registry import ResumableStreams  # noqa: E402
 from sglang_kevlar.streams.resumable.server_plugin import ResumableStreamsPlugin  # noqa: E402
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from sglang_kevlar.config.plan import Paths
+from sglang_kevlar.http_common.group_admin import GroupAdmin
 from sglang_kevlar.integrity.auditor import Auditor
 from sglang_kevlar.integrity.memory import AuditMemory
 from sglang_kevlar.integrity.probe import InconclusiveError
@@ -19,7 +20,6 @@ from sglang_kevlar.integrity.traffic import Traffic
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.server.admin_mixin import AdminMixin
 from sglang_kevlar.server.feature_switches import SwitchesPlugin
-from sglang_kevlar.server.group_admin import GroupAdmin
 from sglang_kevlar.server.saved_drains import SavedDrains
 
 if TYPE_CHECKING:

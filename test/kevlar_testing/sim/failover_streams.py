@@ -17,7 +17,8 @@ import msgspec
 from uvicorn.protocols.http.flow_control import FlowControl
 
 from sglang_kevlar.core.journal import Entry
-from sglang_kevlar.server.fast_path import ClientConnection, FastPathStream, FastPathWriter, synced_state
+from sglang_kevlar.http_common.client_connection import ClientConnection
+from sglang_kevlar.server.fast_path import FastPathStream, FastPathWriter, synced_state
 
 if TYPE_CHECKING:
     from kevlar_testing.sim.failover_groups import Client

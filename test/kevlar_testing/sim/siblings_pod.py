@@ -24,9 +24,9 @@ from sglang_kevlar.core.group_messages import REQUEST_PLACES
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import Event, GroupReady
-from sglang_kevlar.server import connections
+from sglang_kevlar.http_common import connections
+from sglang_kevlar.http_common.graceful_shutdown import GracefulShutdown
 from sglang_kevlar.server.fleet import FleetPlugin
-from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.server.output_processor import SKIPPED_RID
 from sglang_kevlar.siblings.outputs import BorrowerMessages

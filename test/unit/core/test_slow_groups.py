@@ -14,7 +14,7 @@ from sglang_cpu.pacing import Pace
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 from sglang_kevlar.core.slow_groups import FORGET_AFTER_S, SLOW_FACTOR
 from sglang_kevlar.core.step_times import MAX_REFERENCES, ReferenceSteps, Sample, StepCounters, hardware_name
-from sglang_kevlar.server.routing_hints import chosen_group
+from sglang_kevlar.http_common.routing_hints import chosen_group
 
 pytestmark = pytest.mark.gate
 

@@ -29,6 +29,7 @@ from kevlar_testing.fakes.relay_world import (
 )
 from kevlar_testing.fakes.scripted_http import CHUNKED, HANG_TIMEOUT_S, ReceivedRequest, Write, chunk, dead_url, head
 from sglang_kevlar.core import faults
+from sglang_kevlar.http_common.probe_paths import FRONTEND_READY
 from sglang_kevlar.router.relay import (
     attempt,
     client_response,
@@ -38,7 +39,6 @@ from sglang_kevlar.router.relay import (
 from sglang_kevlar.router.relay.resume import transcript
 from sglang_kevlar.router.relay.standalone.flags import HttpArgs
 from sglang_kevlar.router.workers import worker_channel
-from sglang_kevlar.server.probe_paths import FRONTEND_READY
 
 pytestmark = pytest.mark.gate
 

@@ -24,6 +24,7 @@ from kevlar_testing.fakes.relay_world import (
 )
 from kevlar_testing.fakes.scripted_http import CHUNKED, ReceivedRequest, Write, chunk
 from sglang_kevlar.core.failure import RefusedError
+from sglang_kevlar.http_common.body_limit import BodyBudget, again
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.relay import client_response, crash_guards, prompt_estimate
 from sglang_kevlar.router.relay.resume import routes, transcript
@@ -31,7 +32,6 @@ from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 from sglang_kevlar.router.workers import prefill_throttle, worker_channel
 from sglang_kevlar.router.workers.discovery.routes import id_of
 from sglang_kevlar.router.workers.server_info import facts_of
-from sglang_kevlar.server.body_limit import BodyBudget, again
 
 pytestmark = pytest.mark.gate
 

@@ -14,7 +14,7 @@ import pytest
 from kevlar_testing.fakes.relay_world import UNPROTECTED, CrashError, respond_with, router, worker
 from kevlar_testing.fakes.scripted_http import ReceivedRequest, Write
 from kevlar_testing.fakes.scripted_pod import ScriptedPod, scripted_pod
-from sglang_kevlar.core.carried_record import OFFER_FIELD, RECORD_HEADER, VERSION
+from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD, RECORD_HEADER, VERSION
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 

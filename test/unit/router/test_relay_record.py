@@ -29,8 +29,8 @@ from kevlar_testing.fakes.relay_world import (
     worker,
 )
 from kevlar_testing.fakes.scripted_http import CHUNKED, ReceivedRequest, ScriptedHttpServer, Write, chunk
-from sglang_kevlar.core import carried_record
-from sglang_kevlar.core.carried_record import COUNTS_LINE_START, KEEP_ALIVE_LINE, VOID_LINE, ResumePoint
+from sglang_kevlar.pod_protocol import carried_record
+from sglang_kevlar.pod_protocol.carried_record import COUNTS_LINE_START, KEEP_ALIVE_LINE, VOID_LINE, ResumePoint
 from sglang_kevlar.router.relay import direct_path
 from sglang_kevlar.router.relay.record import CarriedRecord
 from sglang_kevlar.router.relay.resume import sse

@@ -14,8 +14,8 @@ from kevlar_testing.fakes.mock_worker import StandIn
 from kevlar_testing.fakes.relay_world import count_to
 from kevlar_testing.fakes.router_process import client, router_process
 from kevlar_testing.ports import free_port
-from sglang_kevlar.server import certificates
-from sglang_kevlar.server.certificates import RenewedContext
+from sglang_kevlar.http_common import certificates
+from sglang_kevlar.http_common.certificates import RenewedContext
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 

@@ -11,9 +11,9 @@ import pytest
 from kevlar_testing.fakes import served_app
 from kevlar_testing.fakes.relay_world import eventually, respond_json, router, worker
 from sglang_cpu import cgroups
+from sglang_kevlar.http_common import body_limit
 from sglang_kevlar.router.relay.standalone.flags import HttpArgs
 from sglang_kevlar.router.workers.http import parsed
-from sglang_kevlar.server import body_limit
 
 pytestmark = pytest.mark.io
 

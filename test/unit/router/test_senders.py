@@ -6,8 +6,8 @@ import pytest
 
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.fleet import GIVEN_BACK
+from sglang_kevlar.http_common.error_formats import Framing, error_body
 from sglang_kevlar.router.workers.senders import Sender, sender_of
-from sglang_kevlar.server.error_formats import Framing, error_body
 
 CHAT = "/v1/chat/completions"
 

@@ -13,7 +13,7 @@ from kevlar_testing.fakes.actor_world import World, play
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.placement import Cause, Demand
 from sglang_kevlar.core.prefix_index import BLOCK
-from sglang_kevlar.core.sibling_report import SiblingReport
+from sglang_kevlar.pod_protocol.sibling_report import SiblingReport
 from sglang_kevlar.router.workers import sibling_holders
 from sglang_kevlar.router.workers.sibling_holders import SiblingHolders
 

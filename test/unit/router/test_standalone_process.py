@@ -333,7 +333,7 @@ def test_flags_without_effect_are_accepted_and_reported(check, capsys: pytest.Ca
 def test_every_flag_that_relay_mode_reads_is_declared_for_relay_mode() -> None:
     package = Path(launch_router.__file__).parent
     files = [file for part in ("relay", "workers") for file in package.glob(f"router/{part}/**/*.py")]
-    files.append(package / "server/limits.py")
+    files.append(package / "http_common/limits.py")
     read = {name for file in files for name in re.findall(r"(?:\b_?args|\bkevlar)\.(\w+)", file.read_text())}
     assert "relay_memory" in read
     assert {name for name, flag in flag_table.FLAGS.items() if name in read and not flag.relay_mode} == set()

@@ -36,7 +36,9 @@ from sglang.srt.runtime_context import get_serving  # isort: skip
 from sglang.srt.utils import auth  # isort: skip
 
 from sglang_kevlar.config.plan import Unparsed
-from sglang_kevlar.core import carried_record
+from sglang_kevlar.http_common import error_formats
+from sglang_kevlar.http_common.access import Keys
+from sglang_kevlar.pod_protocol import carried_record
 from sglang_kevlar.router.relay import route_table, worker_secrets
 from sglang_kevlar.router.relay.standalone import keys, sglang_routes
 from sglang_kevlar.router.relay.standalone.flags import HttpArgs
@@ -46,8 +48,6 @@ from sglang_kevlar.router.token_mode.resume.messages import WorkerFieldsOutput
 from sglang_kevlar.router.workers import settings as worker_settings
 from sglang_kevlar.router.workers.server_info import fields_of
 from sglang_kevlar.router.workers.table import WorkerAddress
-from sglang_kevlar.server import error_formats
-from sglang_kevlar.server.access import Keys
 from sglang_kevlar.server.calls import ActiveCalls
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 

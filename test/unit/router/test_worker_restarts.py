@@ -15,9 +15,9 @@ from kevlar_testing.fakes.mock_worker import StandIn
 from kevlar_testing.fakes.relay_world import eventually
 from kevlar_testing.net.worker_proxies import worker_proxy
 from sglang_kevlar.core.weights_identity import Match
+from sglang_kevlar.http_common.group_admin import GroupAdmin
 from sglang_kevlar.router.workers import monitor, source, weights_probe
 from sglang_kevlar.router.workers.adapters import adapter_of
-from sglang_kevlar.server.group_admin import GroupAdmin
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 

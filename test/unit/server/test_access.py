@@ -11,7 +11,7 @@ from starlette.responses import PlainTextResponse
 from starlette.testclient import TestClient
 
 from kevlar_testing.fakes.asgi_exchange import Exchange
-from sglang_kevlar.server.access import AccessCheck, AdminRoutes, Keys, Need, is_from_web_page
+from sglang_kevlar.http_common.access import AccessCheck, AdminRoutes, Keys, Need, is_from_web_page
 from sglang_kevlar.upstream.adapter import http_api
 
 ROUTES = AdminRoutes({"/pause": Need.ADMIN, "/dumper/{method}": Need.ADMIN, "/flush": Need.ADMIN_KEY_IF_SET})

@@ -21,8 +21,8 @@ from sglang.srt.environ import envs  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs  # noqa: E402
 from sglang_kevlar.core import clock  # noqa: E402
+from sglang_kevlar.http_common.admin_port import ExtraPort, install, is_admin_path  # noqa: E402
 from sglang_kevlar.observability import dashboard  # noqa: E402
-from sglang_kevlar.server.admin_port import ExtraPort, install, is_admin_path  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 
 ARGS = SimpleNamespace(

@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from kevlar_testing.fakes.served_app import serving
-from sglang_kevlar.server import connection_limit, descriptors, http_protocol
-from sglang_kevlar.server.descriptors import Budget
+from sglang_kevlar.http_common import connection_limit, descriptors, http_protocol
+from sglang_kevlar.http_common.descriptors import Budget
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 

@@ -9,7 +9,7 @@ import uvloop
 
 from kevlar_testing.event_loops import MAX_ITERATION_S
 from kevlar_testing.fakes.served_app import serving
-from sglang_kevlar.server import connections
+from sglang_kevlar.http_common import connections
 
 REQUEST = b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 4\r\n\r\n"
 

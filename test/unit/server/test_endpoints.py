@@ -21,11 +21,12 @@ from kevlar_testing.event_loops import run_virtual  # noqa: E402
 from kevlar_testing.release_lines import needs_1_0_2  # noqa: E402
 from sglang_kevlar.core import clock  # noqa: E402
 from sglang_kevlar.core.context_limits import ContextLimits  # noqa: E402
-from sglang_kevlar.server import messages_key, middleware  # noqa: E402
+from sglang_kevlar.http_common import messages_key  # noqa: E402
+from sglang_kevlar.http_common.admin_port import is_admin_path  # noqa: E402
+from sglang_kevlar.http_common.probe_paths import FRONTEND_READY  # noqa: E402
+from sglang_kevlar.server import middleware  # noqa: E402
 from sglang_kevlar.server.admin_mixin import AdminMixin  # noqa: E402
-from sglang_kevlar.server.admin_port import is_admin_path  # noqa: E402
 from sglang_kevlar.server.endpoints import first_success, install, patch_server_info, remove_routes  # noqa: E402
-from sglang_kevlar.server.probe_paths import FRONTEND_READY  # noqa: E402
 from sglang_kevlar.upstream.adapter import http_api  # noqa: E402
 from sglang_kevlar.weights import trainer_routes  # noqa: E402
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sglang_kevlar.server import event_splitter
-from sglang_kevlar.server.event_splitter import EventSplitter, EventTooLongError, whole_events
+from sglang_kevlar.http_common import event_splitter
+from sglang_kevlar.http_common.event_splitter import EventSplitter, EventTooLongError, whole_events
 
 CHUNKS = st.lists(st.text("a\r\n", max_size=6).map(str.encode), max_size=8)
 ENDS = st.sampled_from([b"\n\n", b"\n"])

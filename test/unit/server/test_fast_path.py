@@ -24,10 +24,11 @@ from kevlar_testing.fakes.upstream_app import MESSAGES, StubManager, serving
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.journal import Journal
+from sglang_kevlar.http_common.client_connection import ClientConnections
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
 from sglang_kevlar.server import fast_path_hooks
-from sglang_kevlar.server.fast_path import ClientConnections, FastPathWriter, synced_state
+from sglang_kevlar.server.fast_path import FastPathWriter, synced_state
 from sglang_kevlar.server.middleware import add_outermost
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable.registry import ResumableStreams

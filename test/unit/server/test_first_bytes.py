@@ -11,8 +11,8 @@ import pytest
 from kevlar_testing.fakes.asgi_exchange import Exchange
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server.early_keep_alive import EarlyKeepAlive
-from sglang_kevlar.server.fast_path import ClientConnections
+from sglang_kevlar.http_common.client_connection import ClientConnections
+from sglang_kevlar.http_common.early_keep_alive import EarlyKeepAlive
 from sglang_kevlar.server.middleware import GRAMMAR_WAIT_S, OutcomeMiddleware
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 

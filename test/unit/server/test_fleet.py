@@ -15,12 +15,13 @@ from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.asgi_exchange import Exchange
 from kevlar_testing.fakes.suspects import advance, crash
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.fleet import GIVEN_BACK, NO_REPLICA_FIELD, ROUTER_HEADER
-from sglang_kevlar.server.admin_routes import status_response
+from sglang_kevlar.core.fleet import GIVEN_BACK
+from sglang_kevlar.http_common.admin_routes import status_response
+from sglang_kevlar.http_common.early_keep_alive import EarlyKeepAlive
+from sglang_kevlar.http_common.limits import Limits
+from sglang_kevlar.pod_protocol.outage import NO_REPLICA_FIELD, ROUTER_HEADER
 from sglang_kevlar.server.canary import CanarySender
-from sglang_kevlar.server.early_keep_alive import EarlyKeepAlive
 from sglang_kevlar.server.fleet import PROBES_KNOWN_AFTER_S, SIBLING_WAIT_S, FleetPlugin, OutagePlugin
-from sglang_kevlar.server.limits import Limits
 from sglang_kevlar.server.middleware import OutcomeMiddleware
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 

@@ -8,7 +8,7 @@ import weakref
 
 import pytest
 
-from sglang_kevlar.server.garbage import DELAY_S, CollectAfterFailover
+from sglang_kevlar.runtime.garbage import DELAY_S, CollectAfterFailover
 from sglang_kevlar.server.main import GC_THRESHOLD, collect_garbage
 
 

@@ -20,9 +20,10 @@ from kevlar_testing.fakes.relay_world import router, worker
 from kevlar_testing.fakes.scripted_http import CHUNKED, chunk
 from sglang_kevlar.config.plan import DEFAULT_DRAIN_TIMEOUT_S, Paths
 from sglang_kevlar.core.failure import InvalidRequestError
+from sglang_kevlar.http_common import connections
+from sglang_kevlar.http_common.graceful_shutdown import FailedStarts, GracefulShutdown
 from sglang_kevlar.runtime.processes.shutdown import Stage
-from sglang_kevlar.server import connections, graceful_shutdown
-from sglang_kevlar.server.graceful_shutdown import FailedStarts, GracefulShutdown
+from sglang_kevlar.server.late_requests import refuse_during_shutdown
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable.progress import Progress, Recorded
 from sglang_kevlar.streams.resumable.server_plugin import ResumableStreamsPlugin
@@ -47,17 +48,17 @@ def test_a_request_that_exceeds_the_drain_timeout_ends_with_an_error() -> None:
 
 def test_a_new_request_gets_503_with_retry_after() -> None:
     outcome = RequestOutcome()
-    graceful_shutdown.refuse_during_shutdown(False, outcome)
+    refuse_during_shutdown(False, outcome)
     assert outcome.failure is None
     with pytest.raises(InvalidRequestError, match="shutting down"):
-        graceful_shutdown.refuse_during_shutdown(True, outcome)
+        refuse_during_shutdown(True, outcome)
     assert outcome.failure is not None and (outcome.failure.status, outcome.failure.retry_after) == (503, 5)
 
 
 def test_the_last_request_of_an_older_connection_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "is_late", lambda: False)
     outcome = RequestOutcome()
-    graceful_shutdown.refuse_during_shutdown(True, outcome)
+    refuse_during_shutdown(True, outcome)
     assert outcome.failure is None
 
 
@@ -75,7 +76,7 @@ def test_clients_have_time_to_send_their_next_request(monkeypatch: pytest.Monkey
 
 def test_a_request_taken_over_from_another_frontend_is_not_refused() -> None:
     outcome = RequestOutcome(kept=Progress("r", recorded=Recorded([], False, None)))
-    graceful_shutdown.refuse_during_shutdown(True, outcome)
+    refuse_during_shutdown(True, outcome)
     assert outcome.failure is None
 
 

@@ -11,8 +11,8 @@ import pytest
 import uvloop
 
 from kevlar_testing.fakes.served_app import serving
-from sglang_kevlar.server import http_protocol
-from sglang_kevlar.server.http_protocol import MAX_HEAD_BYTES
+from sglang_kevlar.http_common import http_protocol
+from sglang_kevlar.http_common.http_protocol import MAX_HEAD_BYTES
 
 pytestmark = pytest.mark.gate
 

@@ -11,8 +11,8 @@ from openai._streaming import SSEDecoder as OpenAIDecoder
 
 from kevlar_testing.event_loops import VirtualLoop, run_virtual
 from kevlar_testing.fakes.asgi_exchange import Exchange
-from sglang_kevlar.server.fast_path import ClientConnections
-from sglang_kevlar.server.keep_alive import KeepAlive, filler_for
+from sglang_kevlar.http_common.client_connection import ClientConnections
+from sglang_kevlar.http_common.keep_alive import KeepAlive, filler_for
 
 INTERVAL_S = 15.0
 SSE = [(b"content-type", b"text/event-stream; charset=utf-8")]

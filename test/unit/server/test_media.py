@@ -25,9 +25,9 @@ from kevlar_testing.fakes.frontend_fakes import tokenized
 from kevlar_testing.processes import memfds
 from kevlar_testing.waiting import gone
 from sglang_kevlar.cluster import wire
+from sglang_kevlar.http_common.body_limit import again, body_length
 from sglang_kevlar.runtime.processes import linux
 from sglang_kevlar.server import media, media_queue, preprocessing, thread_pools
-from sglang_kevlar.server.body_limit import again, body_length
 from sglang_kevlar.server.media import MediaMemory, for_attempt
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.upstream.media_features import open_features

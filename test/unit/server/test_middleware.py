@@ -10,7 +10,7 @@ import pytest
 
 from kevlar_testing.event_loops import run_virtual
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server.error_formats import Framing, error_body
+from sglang_kevlar.http_common.error_formats import Framing, error_body
 from sglang_kevlar.server.middleware import (
     HOLD_BYTES,
     HOLD_MESSAGES,

@@ -23,7 +23,8 @@ from starlette.routing import Match
 from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.upstream_app import FAILURE, MESSAGES, REGULAR_END, REQUESTS, StubManager, serving
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server import body_limit
+from sglang_kevlar.http_common import body_limit
+from sglang_kevlar.server.app_limits import BodyLimit
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
@@ -225,7 +226,7 @@ async def test_sglang_errors_keep_their_fields_and_gain_openais_error_object(ser
 def test_a_body_that_is_too_large_is_refused_unread(served: Any, path: str, chunked: bool, monkeypatch: Any) -> None:
     monkeypatch.setattr(body_limit, "LARGE_BODY_BYTES", 1 << 10)
     limit = served[0].middleware_stack = served[0].middleware_stack or served[0].build_middleware_stack()
-    while not isinstance(limit, body_limit.BodyLimit):
+    while not isinstance(limit, BodyLimit):
         limit = limit.app
     monkeypatch.setattr(limit, "most", 1 << 20)
     sent = 0
@@ -276,7 +277,7 @@ async def test_large_bodies_share_one_budget(monkeypatch: Any) -> None:
             await limit(scope, receive, None)
         answers.append(scope["kevlar"].failure)
 
-    limit = body_limit.BodyLimit(endpoint, [SimpleNamespace(matches=lambda _: (Match.FULL, {}))])  # type: ignore
+    limit = BodyLimit(endpoint, [SimpleNamespace(matches=lambda _: (Match.FULL, {}))])  # type: ignore
     await ask()
     _, second, *first = answers
     assert second.status == 503 and second.retry_after and first == [None, None]

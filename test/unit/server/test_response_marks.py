@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from sglang_kevlar.server.response_marks import in_body, in_events, of_worker_events
+from sglang_kevlar.http_common.response_marks import in_body, in_events, of_worker_events
 
 MARKS = {"corruption": "why"}
 FIELD = b',"kevlar":{"corruption":"why"}'

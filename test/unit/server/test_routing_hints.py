@@ -9,7 +9,7 @@ from starlette.routing import Route
 
 from kevlar_testing.fakes.asgi_exchange import Exchange
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.server import routing_hints
+from sglang_kevlar.http_common import routing_hints
 
 
 @pytest.mark.parametrize(

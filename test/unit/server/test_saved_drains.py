@@ -12,7 +12,7 @@ from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.membership import GroupReady
-from sglang_kevlar.server.group_admin import GroupAdmin
+from sglang_kevlar.http_common.group_admin import GroupAdmin
 from sglang_kevlar.server.saved_drains import SavedDrains
 
 ARGS = KevlarArgs()

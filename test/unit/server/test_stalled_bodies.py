@@ -11,8 +11,9 @@ from starlette.exceptions import HTTPException
 from starlette.routing import Match
 
 from sglang_kevlar.core.failure import RefusedError
-from sglang_kevlar.server import body_limit
-from sglang_kevlar.server.body_limit import BODY_SILENCE_TIMEOUT_S, BodyBudget, BodyLimit
+from sglang_kevlar.http_common import body_limit
+from sglang_kevlar.http_common.body_limit import BODY_SILENCE_TIMEOUT_S, BodyBudget
+from sglang_kevlar.server.app_limits import BodyLimit
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.streams.resumable.middleware import KEY_HEADER, ResumableStreamMiddleware
 from sglang_kevlar.streams.resumable.registry import ResumableStreams

@@ -11,7 +11,7 @@ from sglang.srt.managers.io_struct import EmbeddingReqInput
 from kevlar_testing.fakes.scripted_pod import scripted_pod
 from sglang_kevlar.core.journal import WIRE_SEPARATOR
 from sglang_kevlar.core.traced_rids import as_client_knows_it
-from sglang_kevlar.server.request_ids import traced_rid
+from sglang_kevlar.http_common.request_ids import traced_rid
 
 pytestmark = pytest.mark.gate
 

@@ -12,7 +12,7 @@ from starlette.responses import JSONResponse
 
 from kevlar_testing.event_loops import VirtualLoop, run_virtual
 from kevlar_testing.fakes.relay_world import eventually, respond_json, router, worker
-from sglang_kevlar.core.sibling_report import REPORT_HEADER, SiblingReport
+from sglang_kevlar.pod_protocol.sibling_report import REPORT_HEADER, SiblingReport
 from sglang_kevlar.router.workers import monitor
 from sglang_kevlar.siblings.router_report import MAX_CATCH_UP_S, ReportedHolder, ReportInLoads
 

@@ -8,7 +8,7 @@ from typing import Any
 from starlette.requests import Request
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.fleet import ROUTER_HEADER
+from sglang_kevlar.pod_protocol.outage import ROUTER_HEADER
 from sglang_kevlar.siblings.handover import MAX_STAY_S, NOTICE_S, ServerHandover
 
 FROM_ROUTER = [(ROUTER_HEADER, b"1")]

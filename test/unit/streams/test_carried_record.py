@@ -18,7 +18,10 @@ import pytest
 from kevlar_testing.carried_streams import CarriedStream
 from kevlar_testing.fakes.scripted_pod import KEY, ScriptedPod, scripted_pod
 from kevlar_testing.waiting import eventually
-from sglang_kevlar.core.carried_record import (
+from sglang_kevlar.core.weights_identity import WeightsIdentity
+from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.http_common.keep_alive import filler_for
+from sglang_kevlar.pod_protocol.carried_record import (
     COUNTS_LINE_START,
     KEEP_ALIVE_LINE,
     MAX_RECORD_BYTES,
@@ -28,11 +31,8 @@ from sglang_kevlar.core.carried_record import (
     RESUME_HEADER,
     VOID_LINE,
 )
-from sglang_kevlar.core.weights_identity import WeightsIdentity
-from sglang_kevlar.core.weights_name import AT_START
-from sglang_kevlar.server.body_limit import BodyLimit
+from sglang_kevlar.server.app_limits import BodyLimit
 from sglang_kevlar.server.fast_path import FastPathWriter
-from sglang_kevlar.server.keep_alive import filler_for
 from sglang_kevlar.streams.carried import lines
 from sglang_kevlar.streams.carried.lines import BadRecordError, Lines, request_digest
 from sglang_kevlar.streams.carried.record import CarriedProgress

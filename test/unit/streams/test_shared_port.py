@@ -28,7 +28,7 @@ from kevlar_testing.fakes.lifecycles import lifecycle
 from sglang_kevlar.config import frontend_count
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.journal import Journal, frontend_of, wire_prefix_of
-from sglang_kevlar.server.body_limit import BodyBudget
+from sglang_kevlar.http_common.body_limit import BodyBudget
 from sglang_kevlar.server.in_flight import digest_of
 from sglang_kevlar.streams.peers.startup import start_on_shared_port
 from sglang_kevlar.streams.resumable.registry import ResumableStreams

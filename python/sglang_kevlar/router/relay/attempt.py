@@ -10,17 +10,19 @@ from functools import partial
 from typing import Any
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.carried_record import RECORD_HEADER
 from sglang_kevlar.core.dispatcher import UNKNOWN_ADAPTER
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.core.marks import why_truncated
+from sglang_kevlar.http_common import response_marks
+from sglang_kevlar.http_common.midstream_errors import is_stream
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.metrics import NoFailover
 from sglang_kevlar.observability.stalls import STALL_MIN_S, StallDetector
+from sglang_kevlar.pod_protocol.carried_record import RECORD_HEADER
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.direct_path import DirectPath
 from sglang_kevlar.router.relay.http_request import response_headers
@@ -44,8 +46,6 @@ from sglang_kevlar.router.workers.faults import FaultError, ResendError
 from sglang_kevlar.router.workers.http import ServerConnection, parsed
 from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError
 from sglang_kevlar.router.workers.worker_channel import NATIVE_PATH, ChannelTask, WorkerChannel
-from sglang_kevlar.server import response_marks
-from sglang_kevlar.server.midstream_errors import is_stream
 
 logger = logging.getLogger(__name__)
 

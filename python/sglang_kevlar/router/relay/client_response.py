@@ -14,8 +14,8 @@ from typing import Any
 from starlette.types import Message, Receive
 
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server.fast_path import ClientConnection
-from sglang_kevlar.server.midstream_errors import StartedResponse
+from sglang_kevlar.http_common.client_connection import ClientConnection
+from sglang_kevlar.http_common.midstream_errors import StartedResponse
 
 #: Beyond this backlog, the worker's output is not read until the client has caught up.
 MAX_BACKLOG_BYTES = 64 << 10

@@ -11,10 +11,10 @@ import re
 from collections.abc import Callable, Iterator
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.carried_record import COUNTS_LINE_START, LINE_START
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.observability.latency import RollingLatency
 from sglang_kevlar.observability.stalls import STALL_MIN_S
+from sglang_kevlar.pod_protocol.carried_record import COUNTS_LINE_START, LINE_START
 from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.worker_events import FaultGate
 from sglang_kevlar.router.workers.http import EVENT_AND_CHUNK_END

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit, urlunsplit
 
 from starlette.types import Scope
 
-from sglang_kevlar.core.carried_record import RECORD_HEADER, RESUME_HEADER
+from sglang_kevlar.pod_protocol.carried_record import RECORD_HEADER, RESUME_HEADER
 from sglang_kevlar.router.workers.client_request import HOP_BY_HOP_HEADERS, end_to_end
 
 Headers = Sequence[tuple[bytes, bytes]]

@@ -11,6 +11,10 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import RefusedError
+from sglang_kevlar.http_common import model_cards
+from sglang_kevlar.http_common.body_limit import BodyBudget, again, declared_length, memory_for_bodies
+from sglang_kevlar.http_common.error_formats import refusal
+from sglang_kevlar.http_common.routing_hints import chosen_group, routing_key, routing_key_in
 from sglang_kevlar.observability.metrics import RelayReason
 from sglang_kevlar.router.relay import crash_guards, load_report, paths, worker_secrets
 from sglang_kevlar.router.relay.http_request import HttpRequest
@@ -18,10 +22,6 @@ from sglang_kevlar.router.relay.request import RelayJob
 from sglang_kevlar.router.relay.route_table import KEYLESS_PREFIXES, FindEndpoint, RouteKind, kind_of
 from sglang_kevlar.router.relay.service import Relay
 from sglang_kevlar.router.workers.http import parsed
-from sglang_kevlar.server import model_cards
-from sglang_kevlar.server.body_limit import BodyBudget, again, declared_length, memory_for_bodies
-from sglang_kevlar.server.error_formats import refusal
-from sglang_kevlar.server.routing_hints import chosen_group, routing_key, routing_key_in
 
 #: A health checker may send a small body, which is ignored.
 MAX_IGNORED_BODY_BYTES = 64 << 10

@@ -13,13 +13,13 @@ import msgspec
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.journal import Entry
+from sglang_kevlar.http_common import response_marks
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.router.relay.resume import prompt_usage
 from sglang_kevlar.router.relay.resume.prompt_usage import PromptUsage
 from sglang_kevlar.router.relay.resume.usage import wants_usage
 from sglang_kevlar.router.workers.http import parsed
 from sglang_kevlar.router.workers.server_info import ServerFacts
-from sglang_kevlar.server import response_marks
 
 #: Ollama's routes report no cached tokens, and a resume prefills through them before it uses ``/generate``.
 _COUNTED_PATHS = ("/generate", "/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses")

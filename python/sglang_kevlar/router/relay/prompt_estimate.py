@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from sglang_kevlar.core import attribution_line
 from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.router.shared.output_limit import output_limit
-from sglang_kevlar.server import attribution_line
 
 #: in the order in which they appear in a prompt
 _PROMPT_FIELDS = ("system", "instructions", "tools", "messages", "prompt", "text", "input", "input_ids", "query")

@@ -1,4 +1,4 @@
-"""Keeps the record that a stream carries (`core.carried_record`). It knows no API and no model."""
+"""Keeps the record that a stream carries (`pod_protocol.carried_record`). It knows no API and no model."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 import zlib
 from collections.abc import Callable
 
-from sglang_kevlar.core.carried_record import (
+from sglang_kevlar.pod_protocol.carried_record import (
     COUNTS_LINE_START,
     LINE_START,
     RECORD_HEADER,

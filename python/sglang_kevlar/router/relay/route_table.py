@@ -34,7 +34,7 @@ class Endpoint:
 
     @property
     def __name__(self) -> str:
-        """So that it can stand for the function in ``scope["endpoint"]`` (`server.error_formats.framing_of`)."""
+        """So that it can stand for the function in ``scope["endpoint"]`` (`http_common.error_formats.framing_of`)."""
         return self.name
 
 

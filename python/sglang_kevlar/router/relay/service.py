@@ -17,6 +17,9 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.queue_rules import NEVER_QUEUED
+from sglang_kevlar.http_common import client_connection, request_ids
+from sglang_kevlar.http_common.midstream_errors import RelayedResponses, StartedResponse
+from sglang_kevlar.http_common.routing_hints import routing_key
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stall_reports import StallReports
@@ -37,9 +40,6 @@ from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.sibling_holders import SiblingHolders
 from sglang_kevlar.router.workers.table import ExternalWorker
 from sglang_kevlar.router.workers.worker_channel import ChannelTask, WorkerChannel
-from sglang_kevlar.server import fast_path, request_ids
-from sglang_kevlar.server.midstream_errors import RelayedResponses, StartedResponse
-from sglang_kevlar.server.routing_hints import routing_key
 
 #: each worker's timeout for a request that is broadcast to all
 BROADCAST_TIMEOUT_S = 30.0
@@ -151,7 +151,7 @@ class Relay(RequestHooks):
             if not (serving := self.serving()):
                 return await self._refuse(job, downstream, "no worker can be reached")
             bound_to = None if self._args.only_routes else serving[0].group
-        response = ClientResponse(downstream, scope.get(fast_path.SCOPE_KEY))
+        response = ClientResponse(downstream, scope.get(client_connection.SCOPE_KEY))
         request = self._submit(job, response, bound_to)
         try:
             await response.deliver(receive, partial(self._abandon, request))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from sglang_kevlar.http_common import response_marks
 from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.resume.generate import GenerateStream
 from sglang_kevlar.router.relay.resume.stream import CannotResumeError, RelayedStream
-from sglang_kevlar.server import response_marks
 
 
 class WithheldAbort:

@@ -10,9 +10,10 @@ from typing import Any, NoReturn, TypeAlias
 
 import msgspec
 
-from sglang_kevlar.core.carried_record import OTHER_WEIGHTS, RESUME_HEADER
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.marks import Marks
+from sglang_kevlar.http_common import response_marks
+from sglang_kevlar.pod_protocol.carried_record import OTHER_WEIGHTS, RESUME_HEADER
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.migration_report import MigrationReport
@@ -30,7 +31,6 @@ from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError, PrefillRe
 from sglang_kevlar.router.workers.senders import is_document
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, NATIVE_PATH, WorkerChannel
-from sglang_kevlar.server import response_marks
 
 Exchange: TypeAlias = AbstractAsyncContextManager[tuple[int, ServerConnection]]
 

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Any
 
 from sglang_kevlar.core.faults import ABORT, Fault
+from sglang_kevlar.http_common.event_splitter import whole_events
 from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.http import message_of, parsed
 from sglang_kevlar.router.workers.partial_events import PartialEvents
-from sglang_kevlar.server.event_splitter import whole_events
 
 #: how a stream that SGLang refuses with status 200 begins
 ERROR_EVENT = b'data: {"error"'
@@ -28,7 +28,7 @@ _TIDYING = re.compile(
     rb"event: (?:content_block_stop\n|response\.[\w.]+\.done\n"
     rb'|message_start\n.*"input_tokens": ?0[,}](?!.*"cache_read))'
 )
-#: Keep-alives between two events (`server.keep_alive`), and the comments that proxies send as such. They are dropped,
+#: Keep-alives between two events (`http_common.keep_alive`), and comments that proxies send as such. They are dropped,
 #: because each event counts as output. The router sends keep-alives of its own.
 _KEEP_ALIVES = re.compile(rb'(?:[ \r\n]|:[^\n]*\n|data: \{"type":"keepalive"\}\n\n)+')
 #: The Messages API has no status in its errors (ERROR_TYPE_MAP in SGLang's entrypoints/anthropic/serving.py).

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.server.midstream_errors import is_stream
+from sglang_kevlar.http_common.midstream_errors import is_stream
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 
 _REFUSALS = (400, 404, 422)

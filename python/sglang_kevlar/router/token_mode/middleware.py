@@ -13,6 +13,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.core.failure import RefusedError
+from sglang_kevlar.http_common.body_limit import again
+from sglang_kevlar.http_common.routing_hints import chosen_group
 from sglang_kevlar.router.relay import worker_secrets
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.middleware import RelayMiddleware, aborts_all
@@ -23,9 +25,7 @@ from sglang_kevlar.router.token_mode.compatibility import WorkerCompatibility
 from sglang_kevlar.router.token_mode.first_try import FirstTry
 from sglang_kevlar.router.token_mode.mode_rules import ModeRules, field_reason, is_better_relayed, may_have_field
 from sglang_kevlar.router.workers.http import parsed
-from sglang_kevlar.server.body_limit import again
 from sglang_kevlar.server.middleware import in_openai_form
-from sglang_kevlar.server.routing_hints import chosen_group
 from sglang_kevlar.upstream.adapter import http_api
 
 

@@ -1,4 +1,4 @@
-"""The router's side of `core.handover`."""
+"""The router's side of `pod_protocol.handover`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from http import HTTPStatus
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.drain import RETRY_INTERVAL_S, Drainer
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.handover import PATH, SEND_TIMEOUT_S
+from sglang_kevlar.pod_protocol.handover import PATH, SEND_TIMEOUT_S
 from sglang_kevlar.router.workers.http import ServerConnection, WorkerHttp
 
 logger = logging.getLogger(__name__)

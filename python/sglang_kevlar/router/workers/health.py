@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Container
 from contextlib import suppress
 
-from sglang_kevlar.core.fleet import NO_REPLICA_FIELD
+from sglang_kevlar.pod_protocol.outage import NO_REPLICA_FIELD
 from sglang_kevlar.router.workers import shutdown
 from sglang_kevlar.router.workers.http import WorkerHttp, parsed
 from sglang_kevlar.router.workers.model_info import MODEL_INFO_PATHS, ModelInfo

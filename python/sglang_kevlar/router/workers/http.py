@@ -20,11 +20,11 @@ import httptools
 import msgspec
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.fleet import ROUTER_HEADER
+from sglang_kevlar.http_common import descriptors
+from sglang_kevlar.pod_protocol.outage import ROUTER_HEADER
 from sglang_kevlar.router.workers import tls
 from sglang_kevlar.runtime.host_name import HostName
 from sglang_kevlar.runtime.processes.port_probe import NOT_LISTENING, leads_to_itself
-from sglang_kevlar.server import descriptors
 
 #: Size limit of a response that is not streamed.
 MAX_RESPONSE_BYTES = 256 << 20

@@ -28,8 +28,8 @@ from sglang_kevlar.core.drain import Drainer
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.sibling_report import REPORT_FIELD, REPORT_HEADER, SiblingReport
 from sglang_kevlar.core.step_times import hardware_name
+from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, REPORT_HEADER, SiblingReport
 from sglang_kevlar.router.workers import health, own_trouble
 from sglang_kevlar.router.workers.adapters import add_listed_adapters
 from sglang_kevlar.router.workers.addresses import is_unreachable

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import ssl
 
-from sglang_kevlar.server import descriptors
+from sglang_kevlar.http_common import descriptors
 
 _SHORTAGES = {
     errno.ENFILE: "the router's host has no file descriptors left (fs.file-max)",

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, TypeAlias, cast
 
-from sglang_kevlar.core import carried_record
 from sglang_kevlar.core.group_lifecycle import WorkerType
 from sglang_kevlar.core.group_limits import GroupLimits
+from sglang_kevlar.pod_protocol import carried_record
 from sglang_kevlar.router.workers.probe import ServerInfo, UnusableWorkerError, served_name
 
 #: The ``/server_info`` fields that must match for workers to resume each other's responses. The model path is not among
@@ -72,7 +72,7 @@ class ServerFacts:
 
     @cached_property
     def writes_records(self) -> bool:
-        """Whether its streams can carry a record (`core.carried_record`). Not with PD disaggregation."""
+        """Whether its streams can carry a record (`pod_protocol.carried_record`). Not with PD disaggregation."""
         return self.info.get(carried_record.OFFER_FIELD) == carried_record.VERSION and not self.worker_type
 
     @cached_property

@@ -13,7 +13,7 @@ from typing import Any
 
 from sglang_kevlar.config.plan import Unparsed
 from sglang_kevlar.config.support_matrix import option
-from sglang_kevlar.core.carried_record import OFFER_FIELD
+from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD
 
 _NAMESPACES = ("serving", "model", "mm", "lora", "exec.features")
 #: Settings in other namespaces that are adopted too.

@@ -1,4 +1,4 @@
-"""Sends the requests of a worker that has stopped serving to the sibling that holds its KV (`core.sibling_report`).
+"""Sends the requests of a stopped worker to the sibling that holds its KV (`pod_protocol.sibling_report`).
 
 A holder counts only from then on. Its store has the KV all along, but a promotion is so cheap that conversations would
 drift between the two workers, and fill both caches.

@@ -6,7 +6,7 @@ import ssl
 from functools import cache
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.server.certificates import RenewedContext
+from sglang_kevlar.http_common.certificates import RenewedContext
 
 _args = KevlarArgs()
 

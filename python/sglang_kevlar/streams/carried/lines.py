@@ -1,4 +1,4 @@
-"""Writes and verifies the lines of a carried record (`core.carried_record`).
+"""Writes and verifies the lines of a carried record (`pod_protocol.carried_record`).
 
 A line is ``k:``, a JSON list of items, and a MAC under the cluster key. The MAC covers every byte of the record before
 it. So the last MAC authenticates the whole record, and a server that resumes a stream continues the same record.
@@ -17,7 +17,8 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from sglang_kevlar.core.carried_record import (
+from sglang_kevlar.core.weights_identity import WeightsIdentity
+from sglang_kevlar.pod_protocol.carried_record import (
     KEEP_ALIVE_LINE,
     LINE_START,
     MAX_RECORD_BYTES,
@@ -25,7 +26,6 @@ from sglang_kevlar.core.carried_record import (
     VERSION,
     VOID_LINE,
 )
-from sglang_kevlar.core.weights_identity import WeightsIdentity
 
 #: A record expires so long after its last `Stamp`. That is far more than clocks differ, or a restart takes.
 MAX_AGE_S = 3600.0

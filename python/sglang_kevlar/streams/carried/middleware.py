@@ -12,7 +12,12 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.carried_record import (
+from sglang_kevlar.core.failure import Failure, RefusedError
+from sglang_kevlar.http_common.body_limit import BodyBudget, declared_length, next_piece
+from sglang_kevlar.http_common.error_formats import own_refusal
+from sglang_kevlar.http_common.error_formats import refusal as error_response
+from sglang_kevlar.http_common.midstream_errors import is_stream
+from sglang_kevlar.pod_protocol.carried_record import (
     MAX_RECORD_BYTES,
     OTHER_WEIGHTS,
     RECORD_HEADER,
@@ -22,12 +27,7 @@ from sglang_kevlar.core.carried_record import (
     VERSION,
     ResumePoint,
 )
-from sglang_kevlar.core.failure import Failure, RefusedError
-from sglang_kevlar.server.body_limit import BodyBudget, declared_length, next_piece
-from sglang_kevlar.server.error_formats import own_refusal
-from sglang_kevlar.server.error_formats import refusal as error_response
 from sglang_kevlar.server.failover import SglangFailover
-from sglang_kevlar.server.midstream_errors import is_stream
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.streams.carried import draws
 from sglang_kevlar.streams.carried.lines import BadRecordError, Binding, History, Lines, request_digest

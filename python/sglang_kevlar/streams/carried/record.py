@@ -12,13 +12,13 @@ from typing import Any, TypeAlias
 import msgspec
 from sglang.srt.managers.io_struct import BatchStrOutput
 
-from sglang_kevlar.core.carried_record import COUNTS_LINE_START, REFUSED_STATUS, VOID_LINE
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure, FailureKind
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.marks import Marks
 from sglang_kevlar.core.queue_rules import QUEUE_FULL
 from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.pod_protocol.carried_record import COUNTS_LINE_START, REFUSED_STATUS, VOID_LINE
 from sglang_kevlar.server import media
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest

@@ -10,7 +10,7 @@ from fastapi import FastAPI
 from starlette.middleware import Middleware
 from starlette.routing import BaseRoute
 
-from sglang_kevlar.core.carried_record import OFFER_FIELD, VERSION
+from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD, VERSION
 from sglang_kevlar.server.endpoints import wrap_routes
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin
 from sglang_kevlar.streams.carried import draws

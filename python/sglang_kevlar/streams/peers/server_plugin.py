@@ -9,7 +9,7 @@ from sglang.srt.server_args import ServerArgs
 
 from sglang_kevlar.cluster.server_plugin import ClusterPlugin
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.server.midstream_errors import RelayedResponses
+from sglang_kevlar.http_common.midstream_errors import RelayedResponses
 from sglang_kevlar.server.plugin import ServerPlugin
 from sglang_kevlar.streams.peers import startup
 from sglang_kevlar.streams.peers.takeover import PeerTakeover

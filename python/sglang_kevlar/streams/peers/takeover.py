@@ -15,7 +15,7 @@ from starlette.types import Receive, Scope, Send
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import RefusedError
-from sglang_kevlar.server.midstream_errors import RelayedResponses
+from sglang_kevlar.http_common.midstream_errors import RelayedResponses
 from sglang_kevlar.streams.peers.directory import (
     Adopt,
     Directory,

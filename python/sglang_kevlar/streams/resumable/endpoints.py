@@ -10,7 +10,7 @@ from fastapi.responses import JSONResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from sglang_kevlar.core.failure import RefusedError
-from sglang_kevlar.server.error_formats import own_refusal
+from sglang_kevlar.http_common.error_formats import own_refusal
 from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.streams.resumable.middleware import MAX_LOOKUPS, attachable, index_after, principal_of, response_from
 from sglang_kevlar.streams.resumable.registry import ResumableStreams

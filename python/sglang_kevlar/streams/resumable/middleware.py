@@ -17,9 +17,9 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import RefusedError
-from sglang_kevlar.server.body_limit import next_piece
-from sglang_kevlar.server.error_formats import refusal
-from sglang_kevlar.server.request_ids import RID_HEADER
+from sglang_kevlar.http_common.body_limit import next_piece
+from sglang_kevlar.http_common.error_formats import refusal
+from sglang_kevlar.http_common.request_ids import RID_HEADER
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.resumable.retention import MEMORY_FULL, REQUEST_OVERHEAD_BYTES, Gone, NoCapacityError
 from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, Reader, Run, SupersededError

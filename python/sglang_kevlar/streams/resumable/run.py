@@ -11,10 +11,10 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server.event_splitter import EventSplitter
-from sglang_kevlar.server.midstream_errors import StartedResponse
+from sglang_kevlar.http_common.event_splitter import EventSplitter
+from sglang_kevlar.http_common.midstream_errors import StartedResponse
+from sglang_kevlar.http_common.request_ids import RID_HEADER
 from sglang_kevlar.server.outcome import OFFSET_KEY, SCOPE_KEY, RequestOutcome
-from sglang_kevlar.server.request_ids import RID_HEADER
 from sglang_kevlar.streams.peers.protocol import HttpRequest
 from sglang_kevlar.streams.resumable.event_log import DiscardedError, Position
 from sglang_kevlar.streams.resumable.lineage import Lineage

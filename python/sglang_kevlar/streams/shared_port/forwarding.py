@@ -22,10 +22,10 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure, RefusedError
-from sglang_kevlar.server.body_limit import BodyBudget, again, pieces
+from sglang_kevlar.http_common.body_limit import BodyBudget, again, pieces
+from sglang_kevlar.http_common.error_formats import own_refusal
+from sglang_kevlar.http_common.probe_paths import FRONTEND_READY
 from sglang_kevlar.server.endpoints import HEALTH_ROUTES
-from sglang_kevlar.server.error_formats import own_refusal
-from sglang_kevlar.server.probe_paths import FRONTEND_READY
 from sglang_kevlar.streams.peers.forward import UNIX, UnreachableError, relay
 from sglang_kevlar.streams.shared_port.frontends import SharedPortFrontends
 from sglang_kevlar.upstream.adapter import http_api

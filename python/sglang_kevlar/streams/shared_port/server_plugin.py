@@ -8,11 +8,12 @@ from fastapi import FastAPI
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.http_common.admin_port import MARK, ExtraPort
+from sglang_kevlar.http_common.body_limit import BodyBudget
+from sglang_kevlar.http_common.service import Service
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.server.admin_port import MARK, ExtraPort
-from sglang_kevlar.server.body_limit import BodyBudget
 from sglang_kevlar.server.middleware import add_outermost
-from sglang_kevlar.server.plugin import Frontend, OtherFrontends, ServerPlugin, Service
+from sglang_kevlar.server.plugin import Frontend, OtherFrontends, ServerPlugin
 from sglang_kevlar.streams.shared_port.follower import Follower
 from sglang_kevlar.streams.shared_port.forwarding import FORWARDED_BY_FRONTEND, Forwarding, RouteTable
 from sglang_kevlar.streams.shared_port.frontends import SharedPortFrontends

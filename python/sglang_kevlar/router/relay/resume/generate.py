@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from sglang_kevlar.http_common import response_marks
 from sglang_kevlar.router.relay.resume import generate_request, prompt_usage, sampling, sse
 from sglang_kevlar.router.relay.resume.choice import Choice, Json, Output
 from sglang_kevlar.router.relay.resume.generate_request import SEED_FIELD
@@ -18,7 +19,6 @@ from sglang_kevlar.router.relay.resume.stream import CannotResumeError, ResumeSe
 from sglang_kevlar.router.relay.resume.token_stream import TokenStream, params_of_sample, resumes_without_replay
 from sglang_kevlar.router.shared.worker_meta import joined
 from sglang_kevlar.router.workers.server_info import ServerFacts
-from sglang_kevlar.server import response_marks
 
 _INDEX = re.compile(rb'"index": ?(\d+)')
 _OUTPUT_LOGPROBS = ("output_token_logprobs", "output_top_logprobs", "output_token_ids_logprobs")

@@ -13,6 +13,15 @@ from fastapi import FastAPI, Response
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp
 
+from sglang_kevlar.http_common import admin_routes, connection_limit, probe_paths
+from sglang_kevlar.http_common.access import AccessCheck, Keys
+from sglang_kevlar.http_common.admin_port import AdminGate
+from sglang_kevlar.http_common.client_connection import ClientConnections
+from sglang_kevlar.http_common.early_keep_alive import EarlyKeepAlive
+from sglang_kevlar.http_common.error_formats import EXPOSED_HEADERS
+from sglang_kevlar.http_common.limits import Limits, cors_options
+from sglang_kevlar.http_common.messages_key import MessagesKey
+from sglang_kevlar.http_common.request_ids import RequestIds
 from sglang_kevlar.observability.dashboard import PageFiles
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics
 from sglang_kevlar.router.relay.middleware import RelayMiddleware
@@ -22,15 +31,6 @@ from sglang_kevlar.router.relay.standalone.idempotency import RESUMABLE_HEADER, 
 from sglang_kevlar.router.relay.standalone.keys import ADMIN_ROUTES, KeyCheck
 from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
 from sglang_kevlar.router.workers.discovery import routes
-from sglang_kevlar.server import admin_routes, connection_limit, probe_paths
-from sglang_kevlar.server.access import AccessCheck, Keys
-from sglang_kevlar.server.admin_port import AdminGate
-from sglang_kevlar.server.early_keep_alive import EarlyKeepAlive
-from sglang_kevlar.server.error_formats import EXPOSED_HEADERS
-from sglang_kevlar.server.fast_path import ClientConnections
-from sglang_kevlar.server.limits import Limits, cors_options
-from sglang_kevlar.server.messages_key import MessagesKey
-from sglang_kevlar.server.request_ids import RequestIds
 
 
 def application(router: StandaloneRouter, settings: Settings, keys: Keys, metrics: NoMetrics) -> ASGIApp:
@@ -74,4 +74,4 @@ def _own_routes(router: StandaloneRouter, metrics: NoMetrics) -> FastAPI:
 
 
 def _add_admin_route(app: Any, path: str, endpoint: Callable[..., Any], **options: Any) -> None:
-    app.add_api_route(path, endpoint, **options)  # `server.access` knows our admin routes by their paths
+    app.add_api_route(path, endpoint, **options)  # `http_common.access` knows our admin routes by their paths

@@ -15,8 +15,8 @@ from sglang_kevlar.config.address_flags import usable_key
 from sglang_kevlar.config.flag_values import port
 from sglang_kevlar.config.installation import INSTALL_COMMAND
 from sglang_kevlar.config.plan import SINGLE_GROUP_HOLD_TIMEOUT_S, KevlarArgs
+from sglang_kevlar.http_common.http_protocol import IDLE_TIMEOUT_S, IDLE_TIMEOUT_VARIABLE
 from sglang_kevlar.router.flags import FLAGS
-from sglang_kevlar.server.http_protocol import IDLE_TIMEOUT_S, IDLE_TIMEOUT_VARIABLE
 
 #: SGLang's flags for parsing, timing and tracing requests, which the workers do. Each has its number of values.
 _WITHOUT_EFFECT: dict[str, str | int] = {

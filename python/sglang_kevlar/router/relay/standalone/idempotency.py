@@ -7,8 +7,8 @@ import logging
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server.error_formats import own_refusal
-from sglang_kevlar.server.request_ids import RID_HEADER
+from sglang_kevlar.http_common.error_formats import own_refusal
+from sglang_kevlar.http_common.request_ids import RID_HEADER
 
 logger = logging.getLogger(__name__)
 

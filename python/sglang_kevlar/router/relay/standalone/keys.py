@@ -5,9 +5,9 @@ from __future__ import annotations
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from sglang_kevlar.http_common.access import AdminRoutes, Keys, Need, sends
+from sglang_kevlar.http_common.probe_paths import FRONTEND_READY
 from sglang_kevlar.router.relay.standalone import sglang_routes
-from sglang_kevlar.server.access import AdminRoutes, Keys, Need, sends
-from sglang_kevlar.server.probe_paths import FRONTEND_READY
 
 #: Kubernetes' probes and Prometheus send no key.
 _OPEN_PATHS = frozenset({"/health_generate", "/ready", FRONTEND_READY, "/metrics", "/metrics/"})
@@ -24,7 +24,7 @@ def required_key(method: str, path: str, keys: Keys) -> str | None:
 
 
 class KeyCheck:
-    """An ASGI middleware, inside `server.access.AccessCheck`."""
+    """An ASGI middleware, inside `http_common.access.AccessCheck`."""
 
     def __init__(self, app: ASGIApp, keys: Keys) -> None:
         self._app = app

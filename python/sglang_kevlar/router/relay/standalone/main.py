@@ -15,6 +15,8 @@ import uvloop
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
+from sglang_kevlar.http_common.access import Keys
+from sglang_kevlar.http_common.graceful_shutdown import GracefulShutdown
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics
 from sglang_kevlar.router.relay.standalone.app import application
 from sglang_kevlar.router.relay.standalone.flags import Settings
@@ -23,12 +25,10 @@ from sglang_kevlar.router.relay.standalone.router import StandaloneRouter
 from sglang_kevlar.router.workers import tls
 from sglang_kevlar.router.workers.discovery.kubernetes_api import why_not_in_cluster
 from sglang_kevlar.runtime import launch_secret
+from sglang_kevlar.runtime.garbage import CollectAfterFailover
 from sglang_kevlar.runtime.launcher.output import passing
 from sglang_kevlar.runtime.launcher.signals import is_ignored
 from sglang_kevlar.runtime.processes.shutdown import HOW_TO_CUT, Interrupts
-from sglang_kevlar.server.access import Keys
-from sglang_kevlar.server.garbage import CollectAfterFailover
-from sglang_kevlar.server.graceful_shutdown import GracefulShutdown
 
 logger = logging.getLogger(__name__)
 

@@ -7,9 +7,9 @@ from typing import Any
 from starlette.types import ASGIApp
 
 from sglang_kevlar.config.addresses import join_address
+from sglang_kevlar.http_common import admin_port, certificates, connections
+from sglang_kevlar.http_common.service import Service
 from sglang_kevlar.router.relay.standalone.flags import Settings
-from sglang_kevlar.server import admin_port, certificates, connections
-from sglang_kevlar.server.plugin import Service
 
 
 def open_ports(app: ASGIApp, settings: Settings) -> tuple[str, list[Service]]:

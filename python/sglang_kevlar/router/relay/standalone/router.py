@@ -15,6 +15,7 @@ from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.core.ticks import until_next
+from sglang_kevlar.http_common.group_admin import GroupAdmin
 from sglang_kevlar.integrity.service import IntegrityService
 from sglang_kevlar.integrity.wrong_answers import mark_group
 from sglang_kevlar.observability.events import FailoverEvents
@@ -29,7 +30,6 @@ from sglang_kevlar.router.workers.known_answers import compare_workers
 from sglang_kevlar.router.workers.source import ExternalWorkers
 from sglang_kevlar.router.workers.table import addresses_from_flags
 from sglang_kevlar.router.workers.worker_channel import WorkerChannel
-from sglang_kevlar.server.group_admin import GroupAdmin
 
 #: how often the workers' gauges and the dashboard's timeline are updated; a change of membership shows at once
 OBSERVE_INTERVAL_S = 1.0

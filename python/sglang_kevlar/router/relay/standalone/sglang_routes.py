@@ -6,7 +6,7 @@ from starlette.types import Scope
 
 from sglang_kevlar.router.relay.route_table import LATER_ADMIN_PREFIXES, Endpoint
 
-#: The endpoint's name matters only where `relay.route_table` or `server.error_formats` lists it.
+#: The endpoint's name matters only where `relay.route_table` or `http_common.error_formats` lists it.
 _NAMED = {
     "/generate": "generate_request",
     "/vertex_generate": "vertex_generate",

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from sglang_kevlar.server.event_splitter import EVENT_END, whole_events
+from sglang_kevlar.http_common.event_splitter import EVENT_END, whole_events
 
 _DATA = b"data: "
 _HEAD = b'data: {"text":"'

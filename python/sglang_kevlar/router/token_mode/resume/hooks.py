@@ -5,10 +5,10 @@ from __future__ import annotations
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.http_common import response_marks
 from sglang_kevlar.router.shared.worker_meta import WorkerMeta
 from sglang_kevlar.router.token_mode.resume.continuation import resumes_exactly
 from sglang_kevlar.router.token_mode.resume.messages import ApproximateOutput, WorkerFieldsOutput
-from sglang_kevlar.server import response_marks
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
 

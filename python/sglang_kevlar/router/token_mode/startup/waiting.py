@@ -18,6 +18,11 @@ from sglang.srt.environ import envs
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.membership import Event, GroupReady
+from sglang_kevlar.http_common import access, certificates, probe_paths
+from sglang_kevlar.http_common.admin_port import ExtraPort, tls_of
+from sglang_kevlar.http_common.error_formats import own_refusal
+from sglang_kevlar.http_common.http_protocol import HttpProtocol, lengthen_idle_timeout
+from sglang_kevlar.http_common.probe_paths import FRONTEND_READY
 from sglang_kevlar.router.workers.discovery import routes
 from sglang_kevlar.router.workers.discovery.pod_watch import pod_watches
 from sglang_kevlar.router.workers.discovery.registry import WorkerRegistry
@@ -25,11 +30,6 @@ from sglang_kevlar.router.workers.probe import ServerInfo
 from sglang_kevlar.router.workers.source import ExternalWorkers
 from sglang_kevlar.router.workers.table import ExternalWorker
 from sglang_kevlar.runtime import launch_secret
-from sglang_kevlar.server import access, certificates, probe_paths
-from sglang_kevlar.server.admin_port import ExtraPort, tls_of
-from sglang_kevlar.server.error_formats import own_refusal
-from sglang_kevlar.server.http_protocol import HttpProtocol, lengthen_idle_timeout
-from sglang_kevlar.server.probe_paths import FRONTEND_READY
 from sglang_kevlar.upstream.adapter import http_api
 
 logger = logging.getLogger(__name__)

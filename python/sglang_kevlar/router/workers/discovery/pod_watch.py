@@ -16,13 +16,13 @@ import aiohttp
 import msgspec
 
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.http_common.event_splitter import whole_events
 from sglang_kevlar.router.workers.discovery import kubernetes_api
 from sglang_kevlar.router.workers.discovery.kubernetes_api import Cluster
 from sglang_kevlar.router.workers.discovery.pod_types import Change, Failure, Pod, PodList
 from sglang_kevlar.router.workers.discovery.pod_workers import LivePod, PodWorkers
 from sglang_kevlar.router.workers.discovery.registry import WorkerRegistry
 from sglang_kevlar.router.workers.table import WorkerAddress
-from sglang_kevlar.server.event_splitter import whole_events
 
 logger = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 
 from sglang_kevlar.config.address_flags import usable_key, worker_url
+from sglang_kevlar.http_common.admin_routes import AddAdminRoute
 from sglang_kevlar.router.workers.table import ExternalWorker, TooManyWorkersError, WorkerAddress
-from sglang_kevlar.server.admin_routes import AddAdminRoute
 
 if TYPE_CHECKING:
     from sglang_kevlar.router.workers.discovery.registry import WorkerRegistry

@@ -17,8 +17,8 @@ import uvicorn.config
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
-from sglang_kevlar.server.connection_limit import LimitedConnection
-from sglang_kevlar.server.http_protocol import with_connection_close
+from sglang_kevlar.http_common.connection_limit import LimitedConnection
+from sglang_kevlar.http_common.http_protocol import with_connection_close
 
 #: how many requests are read, or disconnects handled, in one event loop iteration
 MAX_PER_TICK = 16

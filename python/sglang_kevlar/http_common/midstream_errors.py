@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 from starlette.types import Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server import connections
-from sglang_kevlar.server.error_formats import Framing, error_event, failure_in, framing_of, refusal
+from sglang_kevlar.http_common import connections
+from sglang_kevlar.http_common.error_formats import Framing, error_event, failure_in, framing_of, refusal
 
 #: content types of streams of events
 STREAM_TYPES = (b"text/event-stream", b"application/x-ndjson")

@@ -13,9 +13,9 @@ from collections.abc import Iterable
 from starlette.types import Message, Send
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.carried_record import KEEP_ALIVE_LINE, RECORD_HEADER
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
-from sglang_kevlar.server.request_ids import RID_HEADER
+from sglang_kevlar.http_common.request_ids import RID_HEADER
+from sglang_kevlar.pod_protocol.carried_record import KEEP_ALIVE_LINE, RECORD_HEADER
 
 #: An outage stalls all streams at once, so the keep-alives of one event loop iteration are limited.
 MAX_PER_TICK = 64

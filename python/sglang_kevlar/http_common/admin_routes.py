@@ -12,16 +12,16 @@ from fastapi.responses import JSONResponse, Response
 from sglang_kevlar.config.plan import DRAIN_GRACE_S
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_lifecycle import DrainOwner
+from sglang_kevlar.http_common.error_formats import own_refusal
+from sglang_kevlar.http_common.probe_paths import FRONTEND_READY
 from sglang_kevlar.observability import dashboard
-from sglang_kevlar.server.error_formats import own_refusal
-from sglang_kevlar.server.probe_paths import FRONTEND_READY
 
 #: longest grace period of a drain
 MAX_GRACE_S = 86_400.0
 
 
 class AdminApi(Protocol):
-    """What the routes need of a frontend. `server.group_admin` documents the methods."""
+    """What the routes need of a frontend. `http_common.group_admin` documents the methods."""
 
     #: SGLang's name for whether an operator has paused generation
     is_pause: bool

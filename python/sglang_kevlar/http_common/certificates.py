@@ -14,7 +14,7 @@ from typing import Any
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock
-from sglang_kevlar.server import descriptors
+from sglang_kevlar.http_common import descriptors
 
 logger = logging.getLogger(__name__)
 

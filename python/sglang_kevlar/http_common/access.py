@@ -26,7 +26,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.config.api_keys import KEY_ENVIRONMENTS
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core import handover
+from sglang_kevlar.pod_protocol import handover
 from sglang_kevlar.runtime import launch_secret
 
 logger = logging.getLogger(__name__)

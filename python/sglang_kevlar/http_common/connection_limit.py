@@ -14,9 +14,14 @@ from http import HTTPStatus
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.server import descriptors
-from sglang_kevlar.server.error_formats import Framing, error_body
-from sglang_kevlar.server.http_protocol import HttpProtocol, RefusedHeadError, close_longest_idle, with_connection_close
+from sglang_kevlar.http_common import descriptors
+from sglang_kevlar.http_common.error_formats import Framing, error_body
+from sglang_kevlar.http_common.http_protocol import (
+    HttpProtocol,
+    RefusedHeadError,
+    close_longest_idle,
+    with_connection_close,
+)
 
 logger = logging.getLogger(__name__)
 

@@ -10,21 +10,7 @@ Its SIGTERM, its pod's deletion, its removal and a drain all start the same hand
 The call needs what a client needs, and grants no more: any request that a client keeps open delays the exit too.
 """
 
-from __future__ import annotations
-
-from typing import Protocol
-
 #: A GET request. Status 503 says that the server would not take a stream back any more.
 PATH = "/kevlar/handover"
 #: How long a server waits for its holder. Kubernetes gives a pod 30 s by default, which must do for the migration too.
 SEND_TIMEOUT_S = 5.0
-
-
-class Handover(Protocol):
-    """The router's side, for one epoch of a worker."""
-
-    #: whether the worker is sending what its holder lacks
-    is_sending: bool
-
-    def begin(self) -> bool:
-        """Start the handover, unless it is under way. Returns whether requests may leave now."""

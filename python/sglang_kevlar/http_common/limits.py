@@ -11,18 +11,15 @@ from contextlib import closing, suppress
 from typing import Any
 
 import msgspec
-from starlette.middleware import Middleware
-from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.request_slots import RequestSlots
+from sglang_kevlar.http_common import client_connection
+from sglang_kevlar.http_common.error_formats import refusal
+from sglang_kevlar.http_common.midstream_errors import StartedResponse
 from sglang_kevlar.observability.metrics import NoMetrics
-from sglang_kevlar.server import connection_limit, fast_path
-from sglang_kevlar.server.body_limit import BodyLimit
-from sglang_kevlar.server.error_formats import refusal
-from sglang_kevlar.server.midstream_errors import StartedResponse
 
 #: Retry-After for a request that the concurrency limit rejects
 RETRY_AFTER_S = 1
@@ -167,7 +164,7 @@ class _StalledClientGuard:
 
     def __init__(self, scope: Scope, seconds: float) -> None:
         #: uvicorn's request cycle; other HTTP servers do not expose their connection
-        self._cycle: Any = getattr(scope.get(fast_path.SCOPE_KEY), "cycle", None)
+        self._cycle: Any = getattr(scope.get(client_connection.SCOPE_KEY), "cycle", None)
         self._timer = asyncio.get_running_loop().call_later(seconds, self._check)
 
     def _check(self) -> None:
@@ -211,22 +208,3 @@ class _TimedResponse(StartedResponse):
 def cors_options(args: KevlarArgs) -> dict[str, Any]:
     """Only listed origins may send cookies, or any page could use a browser's login at a proxy in front of us."""
     return {"allow_origins": args.cors_allowed_origins or ["*"], "allow_credentials": bool(args.cors_allowed_origins)}
-
-
-def install(app: Any, args: KevlarArgs, metrics: NoMetrics, slots: RequestSlots) -> None:
-    """Add the middleware to SGLang's application. Call once that has all its routes and other middleware."""
-    from sglang.srt.utils.auth import AuthLevel
-
-    from sglang_kevlar.upstream.adapter import http_api
-
-    operators = frozenset(route.path for route in app.routes if http_api.auth_level(route) is not AuthLevel.NORMAL)
-    connection_limit.configure(args.only_routes, operators, metrics.refused)
-    for middleware in app.user_middleware:
-        if middleware.cls is BodyLimit:
-            middleware.kwargs["most"] = args.max_payload_size
-        if middleware.cls is CORSMiddleware:
-            middleware.kwargs.update(cors_options(args))
-    if args.max_concurrent_requests > 0 or args.request_timeout_secs:
-        app.user_middleware.insert(0, Middleware(Limits, args=args, operators=operators, metrics=metrics, slots=slots))
-    # CORS goes outermost, so that rejections and responses of external workers get its headers too.
-    app.user_middleware.sort(key=lambda each: each.cls is not CORSMiddleware)

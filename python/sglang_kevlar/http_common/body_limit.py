@@ -6,18 +6,14 @@ Requests with an ``Idempotency-Key`` have a separate limit (``--stream-memory``)
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from starlette.datastructures import Headers
-from starlette.exceptions import HTTPException
-from starlette.routing import BaseRoute, Match
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.types import Message, Receive, Scope
 
 from sglang_cpu import cgroups
 from sglang_kevlar.core.failure import RETRY_AFTER_S, RefusedError
-from sglang_kevlar.server.outcome import SCOPE_KEY
 
 #: default size limit of one body (--max-payload-size)
 MAX_BODY_BYTES = 512 << 20
@@ -160,51 +156,4 @@ class BodyBudget:
             yield whole
         finally:
             self._memory_used -= charged
-            self.free(counted)
-
-
-class BodyLimit(BodyBudget):
-    """ASGI middleware. It runs inside `OutcomeMiddleware`, which reports a rejection to the client."""
-
-    def __init__(self, app: ASGIApp, routes: Sequence[BaseRoute], most: int = MAX_BODY_BYTES) -> None:
-        """``routes``: the generation endpoints. Other endpoints accept weights, which may exceed the limit."""
-        super().__init__(most)
-        self.app = app
-        self._routes = routes
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http" or scope["method"] not in ("POST", "PUT"):
-            await self.app(scope, receive, send)
-            return
-        length = declared_length(scope)
-        if (
-            (length is not None and length < min(LARGE_BODY_BYTES, self.most))
-            or "idempotency-key" in Headers(scope=scope)
-            or not any(route.matches(scope)[0] is Match.FULL for route in self._routes)
-        ):
-            await self.app(scope, receive, send)
-            return
-        size = counted = 0
-        is_complete = False
-
-        async def receive_counted() -> Message:
-            """Raises HTTPException, which ends the endpoint."""
-            nonlocal size, counted, is_complete
-            if is_complete:  # the endpoint waits for a disconnect
-                return await receive()
-            try:
-                if length and not size:  # before the first read, at which the HTTP server sends 100 Continue
-                    self.check(length)
-                message = await next_piece(receive, has_begun=size > 0)
-                is_complete = not message.get("more_body", False)
-                size += len(message.get("body", b""))
-                counted = self.take(size, counted)
-            except RefusedError as refused:
-                scope[SCOPE_KEY].fail(refused.failure)
-                raise HTTPException(refused.failure.status, str(refused)) from refused
-            return message
-
-        try:
-            await self.app(scope, receive_counted, send)
-        finally:
             self.free(counted)

@@ -17,10 +17,10 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.carried_record import RECORD_HEADER
-from sglang_kevlar.server.error_formats import Framing
-from sglang_kevlar.server.keep_alive import filler_for, is_codex
-from sglang_kevlar.server.midstream_errors import StartedResponse
+from sglang_kevlar.http_common.error_formats import Framing
+from sglang_kevlar.http_common.keep_alive import filler_for, is_codex
+from sglang_kevlar.http_common.midstream_errors import StartedResponse
+from sglang_kevlar.pod_protocol.carried_record import RECORD_HEADER
 
 #: the routes that stream; this middleware runs before a request is routed
 _FRAMING_OF_PATH = {
@@ -112,6 +112,6 @@ class _WaitingResponse(StartedResponse):
 
 
 def install(app: Any, args: KevlarArgs) -> None:
-    """Add the middleware to SGLang's application. Call after `limits.install`."""
+    """Add the middleware to SGLang's application. Call after `server.app_limits.install`."""
     is_cors_first = app.user_middleware[0].cls is CORSMiddleware
     app.user_middleware.insert(int(is_cors_first), Middleware(EarlyKeepAlive, args=args))

@@ -1,7 +1,7 @@
 """Graceful shutdown of a frontend on SIGTERM.
 
 In-flight requests get time to finish. Requests on new connections are rejected, and each existing connection gets one
-more response (`server.connections`).
+more response (`http_common.connections`).
 """
 
 from __future__ import annotations
@@ -10,19 +10,17 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 from sglang_kevlar.config.plan import FINAL_RESPONSES_TIMEOUT_S, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
-from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure, InvalidRequestError
+from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.fleet import GIVE_BACK_AFTER_S, ReplicaOutage
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
+from sglang_kevlar.http_common import connections
+from sglang_kevlar.http_common.midstream_errors import RelayedResponses
 from sglang_kevlar.runtime.processes.shutdown import DrainDeadline, Stage
-from sglang_kevlar.server import connections
-from sglang_kevlar.server.midstream_errors import RelayedResponses
-from sglang_kevlar.server.outcome import RequestOutcome
-from sglang_kevlar.server.plugin import ServerPlugin
 
 logger = logging.getLogger(__name__)
 
@@ -31,16 +29,18 @@ _LINGER_S = 1.0
 SHUTTING_DOWN = Failure(503, "this server is shutting down", "shutdown", RETRY_AFTER_S)
 
 
-def refuse_during_shutdown(ending: bool, outcome: RequestOutcome | None, plugins: Sequence[ServerPlugin] = ()) -> None:
-    """During shutdown, raise InvalidRequestError for a new request. Its client gets 503."""
-    if not ending or outcome is None or not connections.is_late():
-        return
-    if outcome.kept is not None and outcome.kept.recorded is not None:
-        return  # not new: taken over from a frontend that has exited
-    if any(plugin.admits_during_drain(outcome.headers) for plugin in plugins):
-        return
-    outcome.fail(SHUTTING_DOWN)
-    raise InvalidRequestError(SHUTTING_DOWN.message)
+class ShutdownHooks(Protocol):
+    """A feature's part in the shutdown. `server.plugin.ServerPlugin` documents the methods."""
+
+    def begin_drain(self) -> None: ...
+
+    def count_draining(self) -> int: ...
+
+    def hand_over(self) -> Sequence[str]: ...
+
+    async def end_drain(self) -> None: ...
+
+    def on_stopped(self) -> None: ...
 
 
 def _shutting_down(cause: str) -> Failure:
@@ -73,7 +73,7 @@ class GracefulShutdown:
     """Drains the requests of a frontend that was told to shut down."""
 
     failover: Failover[Any]
-    plugins: Sequence[ServerPlugin]
+    plugins: Sequence[ShutdownHooks]
     #: returns how many calls are in flight, without those that ``plugins`` count
     generating: Callable[[], int]
     #: --drain-timeout
