@@ -399,11 +399,13 @@ def _import_all() -> None:
         "kv.server_plugin",
         "http_common.admin_port",
         "router.server_plugin",
+        "router.token_mode.server_plugin",
         "streams.peers.server_plugin",
         "streams.shared_port.server_plugin",
     ):
         importlib.import_module(f"sglang_kevlar.{module}")
-    importlib.import_module("sglang_kevlar.features.preparation").plugins()  # for the imports
+    flags = importlib.import_module("sglang_kevlar.config.plan").KevlarArgs(worker_groups=0)
+    importlib.import_module("sglang_kevlar.features.preparation").plugins(flags)  # for the imports
     for module in ("endpoints", "middleware", "engine_launch"):
         importlib.import_module(f"sglang_kevlar.server.{module}")
     # SGLang refuses a host tier unless 10 GiB stay free beside it, which depends on what else runs on the machine.

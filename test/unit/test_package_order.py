@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import graphlib
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ import pytest
 import sglang_cpu
 import sglang_kevlar
 from kevlar_testing.packages import FEATURES
+from sglang_kevlar.features import NEEDS
 
 ROOT = Path(sglang_kevlar.__file__).parent
 BASE = [
@@ -58,8 +60,12 @@ def our_modules(names: Iterator[str]) -> set[str]:
 GRAPH = {module: our_modules(imported(file)) - {module} for module, file in MODULES.items()}
 
 
+def package_of(module: str) -> str:
+    return module.partition(".")[0]
+
+
 def layer(module: str) -> int:
-    package = module.partition(".")[0]
+    package = package_of(module)
     return ORDER.index(package) if package in ORDER else len(ORDER)
 
 
@@ -75,6 +81,43 @@ def test_the_routers_shared_packages_import_neither_mode():
     order = ["router.shared", "router.workers", "router.relay", "router.token_mode"]
     rank = {module: at for at, package in enumerate(order) for module in MODULES if module.startswith(package)}
     assert not {(one, other) for one in rank for other in GRAPH[one] if rank.get(other, 0) > rank[one]}
+
+
+def reached_from(*packages: str) -> set[str]:
+    """The modules of these packages, and all that they import, directly or not."""
+    reached = {module for module in MODULES if f"{module}.".startswith(tuple(f"{each}." for each in packages))}
+    while new := set().union(*(GRAPH[module] for module in reached)) - reached:
+        reached |= new
+    return reached
+
+
+def test_relay_mode_imports_nothing_of_the_servers_frontend():
+    reached = reached_from("router.shared", "router.workers", "router.relay")
+    assert {module for module in reached if package_of(module) in ("server", "worker")} == set()
+
+
+def test_a_server_reaches_the_router_only_through_the_wiring_of_features():
+    """`runtime/test_absent_features.py` shows that this wiring imports the router only for external workers."""
+    reached = reached_from("launch_server", "launch_worker_group", "engine", "entrypoints")
+    importers = {module for module in reached if "router" in map(package_of, GRAPH[module])}
+    outside = {module for module in importers if package_of(module) != "router"}
+    assert outside == {"features.frontend", "features.preparation", "features.dry_run"}
+
+
+def test_the_base_asks_only_in_the_rules_of_flags_whether_it_is_a_router():
+    asking = {name for name, file in MODULES.items() if package_of(name) in BASE and "only_routes" in file.read_text()}
+    assert asking == {"config.flag_table", "config.cli"}
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+def test_a_feature_declares_the_features_that_it_imports(feature: str):
+    used = {package_of(other) for module in MODULES if package_of(module) == feature for other in GRAPH[module]}
+    assert used.intersection(FEATURES) - {feature} == set(NEEDS.get(feature, ()))
+
+
+def test_the_guide_lists_the_packages_in_the_order_of_their_imports():
+    table = (ROOT / "README.md").read_text().partition("\n## Packages\n")[2].partition("**wiring and commands**")[0]
+    assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == ORDER[1:]
 
 
 def test_no_import_is_part_of_a_cycle():

@@ -940,6 +940,11 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         return self.worker_groups == 0 and self.listen is None
 
     @property
+    def has_external_workers(self) -> bool:
+        """Whether this launch has external workers, or may get some at run time."""
+        return bool(self.worker_urls) or self.only_routes
+
+    @property
     def has_only_remote_groups(self) -> bool:
         """Whether this launch is only a frontend, whose worker groups all join from other launches."""
         return self.worker_groups == 0 and self.listen is not None and not self.worker_urls

@@ -13,7 +13,7 @@ def choose(server_args: Any, kevlar: KevlarArgs) -> tuple[int, str]:
     requested = server_args.tokenizer_worker_num
     if requested < 2:
         return 1, ""
-    if kevlar.worker_urls or kevlar.only_routes:
+    if kevlar.has_external_workers:
         return 1, "external workers support only one frontend per launch"
     if kevlar.listen is not None:
         return 1, "remote worker groups (--listen) support only one frontend per launch"

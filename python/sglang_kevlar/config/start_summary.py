@@ -23,9 +23,6 @@ def summary(
     groups. ``why_no_gpu``: why the ranks run on CPUs. ``makes_next``: whether groups have a warm standby.
     """
     groups, servers = kevlar.worker_groups, _count(len(kevlar.worker_urls), "external worker")
-    if kevlar.only_routes:
-        servers = servers if kevlar.worker_urls else "external workers that are added at run time"
-        return f"a router in front of {servers}; if one fails, its requests resume on another"
     text = f"{groups or 'no'} worker group{'' if groups == 1 else 's'}"
     if kevlar.standby_groups:
         text += f" ({kevlar.standby_groups} on standby)"
@@ -42,6 +39,13 @@ def summary(
     if reason:
         text += f", because {reason}"
     return f"{text}; {_failover_clause(kevlar, makes_next)}"
+
+
+def router_summary(kevlar: KevlarArgs) -> str:
+    """`summary` for a launch that has only external workers."""
+    servers = _count(len(kevlar.worker_urls), "external worker")
+    servers = servers if kevlar.worker_urls else "external workers that are added at run time"
+    return f"a router in front of {servers}; if one fails, its requests resume on another"
 
 
 def _count(number: int, what: str) -> str:

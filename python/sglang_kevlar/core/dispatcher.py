@@ -92,7 +92,7 @@ class Dispatcher(Generic[RequestT]):
         self.in_flight: dict[str, RequestT] = {}
         self.judge = Judge(self.args, self.journal, self.groups.served_s)
         self.trials = SuspectTrials(self.judge)
-        self.eligibility = Eligibility(self.journal, self.groups, self.trials, self.hooks)
+        self.eligibility = Eligibility(self.journal, self.groups, self.trials)
         self.waiting = WaitingRequests(
             self.args, self.in_flight, self.groups, self.eligibility, self.trials, self.all_have_resumed
         )
@@ -463,7 +463,7 @@ class Dispatcher(Generic[RequestT]):
             request.blocks,
             request.adapter,
             role_for(entry),
-            self.eligibility.needs_exact_group(request),
+            request.needs_exact_group,
             request.preferred_group,
             self.groups.shadow_holder(entry.attempt.group) if entry.attempt and is_replicated else request.kv_holder,
             brings_kv=cause is Cause.HANDOFF,

@@ -12,7 +12,6 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
-from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.journal import Entry, Journal
 from sglang_kevlar.core.trials import SuspectTrials
 from sglang_kevlar.core.weights_identity import Match, WeightsIdentity
@@ -31,7 +30,6 @@ class Eligibility:
     journal: Journal
     groups: ConnectedGroups
     trials: SuspectTrials
-    hooks: Sequence[RequestHooks]
 
     # ---- for any request -----------------------------------------------------------------------------------------
 
@@ -126,9 +124,6 @@ class Eligibility:
         limits = self.groups.limits
         return limits.size_class(self._context_need(request)) if limits.steps else None
 
-    def needs_exact_group(self, request: InFlight) -> bool:
-        return not request.is_relayed and any(hook.needs_exact_group(request) for hook in self.hooks)
-
     def _fitting(self, request: InFlight) -> Loads:
         borrowable = self.borrowable(request)
         if borrowable or self.needs_second_opinion(request):
@@ -162,7 +157,7 @@ class Eligibility:
 
     def migrates_safely(self, request: InFlight) -> bool:
         """Whether a running request keeps its progress in a migration, and risks no error."""
-        is_exact = self._channel_of(request).lifecycle.known.exact or not self.needs_exact_group(request)
+        is_exact = self._channel_of(request).lifecycle.known.exact or not request.needs_exact_group
         return is_exact and request.resumes_reliably and self.may_migrate(request)
 
     def supporting(self, request: InFlight, loads: Loads) -> Loads:

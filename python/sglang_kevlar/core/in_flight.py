@@ -164,6 +164,11 @@ class InFlight(ABC):
         return self.retry is not None and self.delivered_tokens <= self.retry.delivered_tokens
 
     @property
+    def needs_exact_group(self) -> bool:
+        """Placement hint: whether some kinds of group could not resume this request exactly (`KnownGroup.exact`)."""
+        return False
+
+    @property
     def adapter(self) -> str | None:
         """The id of the LoRA adapter with which it runs."""
         return None

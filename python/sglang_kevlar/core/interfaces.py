@@ -26,10 +26,6 @@ class RequestHooks:
         """A request was submitted. Returns True if this hook dispatches the request itself, now or later."""
         return False
 
-    def needs_exact_group(self, request: InFlight) -> bool:
-        """Placement hint: whether some kinds of group could not resume this request exactly (`KnownGroup.exact`)."""
-        return False
-
     def on_dispatch(self, request: InFlight, message: Any) -> None:
         """``message`` is about to be sent to a group. It is this attempt's own copy, and may be changed."""
 

@@ -130,7 +130,7 @@ class StallRelief:
     def _resume_kind_of_stream(self, request: InFlight, target: Channel) -> ResumeKind:
         # An external worker has not sent all that an exact group needs to resume such a request.
         changes_kind = target.lifecycle.known.exact and not self._source.lifecycle.known.exact
-        if changes_kind and self._dispatcher.eligibility.needs_exact_group(request):
+        if changes_kind and request.needs_exact_group:
             return ResumeKind.UNSAFE
         return max(request.resume_kind, target.resume_kind(request))
 

@@ -16,7 +16,7 @@ from sglang_kevlar.runtime.launcher.prepare import main as run
 
 def main() -> None:
     gc.disable()  # this process is short-lived, so a collection would be wasted
-    end_process(run(sys.argv[1:], plugins()))
+    end_process(run(sys.argv[1:], plugins))
 
 
 if __name__ == "__main__":

@@ -8,7 +8,25 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 
+#: The other features whose packages a feature imports.
+NEEDS = {
+    "weights": ("kv",),
+    "cluster": ("kv", "weights"),
+    "siblings": ("cluster", "weights"),
+    "streams": ("cluster", "weights"),
+    "router": ("integrity",),
+    "rank_reuse": ("weights",),
+    "devices": ("cluster", "kv", "weights"),
+}
+
+
+def missing_package(feature: str) -> str | None:
+    """The package without which a feature cannot run: its own, or that of a feature that it needs."""
+    if find_spec(f"sglang_kevlar.{feature}") is None:
+        return feature
+    return next(filter(None, map(missing_package, NEEDS.get(feature, ()))), None)
+
 
 def is_installed(feature: str) -> bool:
-    """Whether the package of a feature is there. The base serves, with failover, when all of them are deleted."""
-    return find_spec(f"sglang_kevlar.{feature}") is not None
+    """Whether a feature can run. The base serves, with failover, when the packages of all of them are deleted."""
+    return missing_package(feature) is None

@@ -189,7 +189,7 @@ def check_router(flags: Sequence[str]) -> None:
 def _check_without_workers(kevlar: KevlarArgs, theirs: list[str]) -> None:
     """A router's preparation would wait for its first worker."""
     listeners.require_port_for_registration(kevlar, listeners.known_listeners(kevlar, theirs))
-    engine_environment.prepare(theirs, only_routes=True)
+    engine_environment.prepare(theirs, needs_model=False)
     server_args = prepare.check_without_model(kevlar, theirs)
     if is_installed("router"):
         from sglang_kevlar.router.token_mode.startup.preparation import check_can_wait, set_up_access
@@ -207,7 +207,7 @@ def _prepare(
     logging.disable(logging.WARNING)
     environment = dict(os.environ)
     witness = _Witness()
-    plugins = [_NoWaiting(), *preparation.plugins(), witness]
+    plugins = [_NoWaiting(), *preparation.plugins(kevlar), witness]
     with tempfile.TemporaryDirectory() as run_dir:
         paths, has_http = Paths(run_dir), join is None
         plan = prepare.prepare(paths, _LAUNCH_ID, kevlar, theirs, has_http, join, left_open, plugins=plugins)

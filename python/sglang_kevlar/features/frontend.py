@@ -45,13 +45,15 @@ def plugins(plan: LaunchPlan, paths: Paths) -> list[ServerPlugin]:
         from sglang_kevlar.integrity.server_plugin import IntegrityPlugin
 
         found.append(integrity := IntegrityPlugin(plan, paths))
-    if is_installed("router"):
-        from sglang_kevlar.router.server_plugin import ExternalHooksPlugin, RouterPlugin
+    if args.has_external_workers:
+        from sglang_kevlar.router.server_plugin import RouterPlugin
 
-        found.append(ExternalHooksPlugin())
-        if args.worker_urls or args.only_routes:
-            assert integrity is not None, "the router compares its workers through the integrity package"
-            found.append(RouterPlugin(plan, paths, integrity))
+        assert integrity is not None, "the router compares its workers through the integrity package"
+        found.append(RouterPlugin(plan, paths, integrity))
+    if args.only_routes:
+        from sglang_kevlar.router.token_mode.server_plugin import TokenModePlugin
+
+        found.append(TokenModePlugin(args))
     if args.siblings is not None:
         from sglang_kevlar.siblings.server_plugin import SiblingsPlugin
 

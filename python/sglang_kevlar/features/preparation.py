@@ -10,7 +10,7 @@ import msgspec
 from sglang_kevlar.config import cli, given_flags
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
-from sglang_kevlar.features import is_installed
+from sglang_kevlar.features import is_installed, missing_package
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
 
 #: By package: the fields of `KevlarArgs` that ask for it, unless they have their default or switch the feature off.
@@ -26,7 +26,7 @@ _FLAGS = {
         "shadow_audit",
     ),
     "weights": ("published_weights", "trainer_members", "keep_kv", "next_epoch"),
-    "cluster": ("listen", "advertise", "siblings"),
+    "cluster": ("listen", "advertise"),
     "siblings": ("siblings",),
     "streams": ("peers", "stream_retention", "stream_memory"),
     "integrity": ("audit_share", "on_corruption", "audit_workers"),
@@ -48,7 +48,7 @@ _OFF: dict[str, dict[str, Any]] = {
 _WARM_STANDBY_NEEDS = ("kv", "weights")
 
 
-def plugins() -> list[PreparationPlugin]:
+def plugins(kevlar: KevlarArgs) -> list[PreparationPlugin]:
     found: list[PreparationPlugin] = [AbsentFeatures([package for package in _FLAGS if not is_installed(package)])]
     if is_installed("weights"):  # before kv, whose stores leave host memory for the daemons
         from sglang_kevlar.weights.daemons.preparation import DaemonPreparation
@@ -62,11 +62,12 @@ def plugins() -> list[PreparationPlugin]:
         from sglang_kevlar.cluster.preparation import ClusterPreparation
 
         found.append(ClusterPreparation())
-    if is_installed("siblings") and is_installed("cluster"):  # after kv, which plans the stores
+    if is_installed("siblings"):  # after kv, which plans the stores
         from sglang_kevlar.siblings.preparation import SiblingsPreparation
 
         found.append(SiblingsPreparation())
-    if is_installed("router"):
+    has_worker_certificates = bool(kevlar.ca_cert_paths or kevlar.client_cert_path)
+    if is_installed("router") and (kevlar.has_external_workers or has_worker_certificates):
         from sglang_kevlar.router.token_mode.startup.preparation import RouterPreparation
 
         found.append(RouterPreparation())
@@ -111,4 +112,4 @@ def _flags_that_need(package: str, kevlar: KevlarArgs, request: LaunchRequest) -
 
 
 def _needs(package: str) -> str:
-    return f"needs the package sglang_kevlar.{package}, which is not installed"
+    return f"needs the package sglang_kevlar.{missing_package(package) or package}, which is not installed"

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable
 from functools import cache, partial
 from typing import Any
 
-from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.http_common import descriptors
 
@@ -89,12 +88,6 @@ def check_served(certfile: str | None, keyfile: str | None, password: str | None
             context.load_verify_locations(ca_certs)
     except OSError as error:
         raise OSError(f"--ssl-ca-certs {ca_certs} cannot be used: {error}") from error
-
-
-def install(args: KevlarArgs, enable_ssl_refresh: bool) -> None:
-    """A server follows SGLang's flag. A router needs none, unless it has peers, which know it by its certificate."""
-    if enable_ssl_refresh or (args.only_routes and args.frontend_name is None):
-        renew_served()
 
 
 @cache

@@ -47,10 +47,15 @@ _surplus: OrderedDict[LimitedConnection, None] = OrderedDict()
 _next_log_at = 0.0
 
 
-def configure(is_router: bool, admin_paths: frozenset[str], on_refused: Callable[[str], None]) -> None:
-    """``is_router``: each request needs a connection to a worker too. ``on_refused``: gets the kind of the failure."""
+def configure(admin_paths: frozenset[str], on_refused: Callable[[str], None]) -> None:
+    """``on_refused``: gets the kind of the failure."""
     global _rules
-    _rules = _Rules(2 if is_router else 1, admin_paths, on_refused)
+    _rules = _Rules(1, admin_paths, on_refused)
+
+
+def count_worker_connections() -> None:
+    """Count two descriptors for a client, whose request needs a connection to a worker too. Call after `configure`."""
+    _rules.descriptors_per_client = 2
 
 
 class LimitedConnection(HttpProtocol):

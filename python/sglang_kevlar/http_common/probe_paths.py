@@ -14,10 +14,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 #: through (`http_api`), and --admin-port leaves it on the clients' port.
 FRONTEND_READY = "/ready/frontend"
 
-_SAME = {"/liveness": FRONTEND_READY, "/readiness": "/ready"}
+ALIASES = {"/liveness": FRONTEND_READY, "/readiness": "/ready"}
 #: On a router, /health ignores the workers: restarting the router because they are down would drop the requests that
 #: wait for a worker. On an SGLang server, /health reports whether it generates.
-ROUTER_ALIASES = {**_SAME, "/health": FRONTEND_READY, "/healthz": FRONTEND_READY, "/readyz": "/ready"}
+ROUTER_ALIASES = {**ALIASES, "/health": FRONTEND_READY, "/healthz": FRONTEND_READY, "/readyz": "/ready"}
 
 
 class ProbePaths:
@@ -32,7 +32,6 @@ class ProbePaths:
         await self._app(scope, receive, send)
 
 
-def install(app: Any, only_routes: bool) -> None:
-    """``only_routes``: the frontend is a router, with external workers only."""
-    build, paths = app.build_middleware_stack, ROUTER_ALIASES if only_routes else _SAME
-    app.build_middleware_stack = lambda: ProbePaths(build(), paths)
+def install(app: Any, aliases: Mapping[str, str]) -> None:
+    build = app.build_middleware_stack
+    app.build_middleware_stack = lambda: ProbePaths(build(), aliases)

@@ -13,7 +13,6 @@ from typing import Any
 from starlette.middleware import Middleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import traced_rids
 
 #: the header with the id of a resumable stream
@@ -63,7 +62,6 @@ def traced_rid(path: str, headers: Iterable[tuple[bytes, bytes]]) -> str | None:
     return traced_rids.new_rid(given) if given else None
 
 
-def install(app: Any, args: KevlarArgs) -> None:
-    """Add the middleware outermost, on a router or if --request-id-headers is set."""
-    if args.only_routes or args.request_id_headers:
-        app.user_middleware.insert(0, Middleware(RequestIds, headers=args.request_id_headers))
+def install(app: Any, headers: Sequence[str] = ()) -> None:
+    """Add the middleware outermost. See `RequestIds` for ``headers``."""
+    app.user_middleware.insert(0, Middleware(RequestIds, headers=headers))

@@ -28,8 +28,8 @@ def routing_key_in(headers: Iterable[tuple[bytes, bytes]]) -> str | None:
 
 
 def install(app: Starlette, args: KevlarArgs) -> None:
-    """Set `routing_key` for each request, if the policy uses it. A router's own middleware does that already."""
-    if not args.only_routes and (args.decode_policy or args.policy) in KEYED_POLICIES:
+    """Set `routing_key` for each request, if the policy uses it."""
+    if (args.decode_policy or args.policy) in KEYED_POLICIES:
         app.user_middleware.append(Middleware(_RoutingKeys))
 
 

@@ -34,13 +34,6 @@ from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import http_api
 
 
-class ExternalHooksPlugin(ServerPlugin):
-    """Needed without external workers too: its placement hint also makes routing prefer groups with capacity."""
-
-    def request_hooks(self) -> Sequence[MakeHooks]:
-        return [ExternalWorkerHooks]
-
-
 class RouterPlugin(ServerPlugin):
     def __init__(self, plan: LaunchPlan, paths: Paths, integrity: IntegrityPlugin) -> None:
         """``integrity`` must come before this plugin in the list."""
@@ -70,6 +63,9 @@ class RouterPlugin(ServerPlugin):
         )
         self._workers = source_of(args, self._paths, server_args, on_event, self._channels)
         return self._workers
+
+    def request_hooks(self) -> Sequence[MakeHooks]:
+        return [ExternalWorkerHooks]
 
     def _has_kv(self, channel: Channel, wire_rid: str) -> bool:
         request = self._failover.dispatcher.find(wire_rid, channel)

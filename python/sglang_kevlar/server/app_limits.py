@@ -76,7 +76,7 @@ def install(app: Any, args: KevlarArgs, metrics: NoMetrics, slots: RequestSlots)
     from sglang_kevlar.upstream.adapter import http_api
 
     operators = frozenset(route.path for route in app.routes if http_api.auth_level(route) is not AuthLevel.NORMAL)
-    connection_limit.configure(args.only_routes, operators, metrics.refused)
+    connection_limit.configure(operators, metrics.refused)
     for middleware in app.user_middleware:
         if middleware.cls is BodyLimit:
             middleware.kwargs["most"] = args.max_payload_size

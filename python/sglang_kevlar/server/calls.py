@@ -140,13 +140,3 @@ class AdapterRegistry(LoRARegistry):  # type: ignore[misc]
         self._counters.pop(lora_id, None)
         if self._on_unused is not None:
             await self._on_unused(lora_id)
-
-
-class RouterAdapterRegistry(AdapterRegistry):
-    """A router's registry. The workers load the adapters, so every name is forwarded and serves as its own id."""
-
-    async def get_unregistered_loras(self, lora_name: Any) -> list[str]:
-        return []
-
-    async def acquire(self, lora_name: Any) -> Any:
-        return lora_name

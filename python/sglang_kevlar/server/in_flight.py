@@ -13,10 +13,12 @@ from typing import Any, Protocol, TypeAlias
 from sglang.srt.managers import io_struct
 from sglang.srt.managers.io_struct import TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
 
+from sglang_kevlar.core import request_fields
 from sglang_kevlar.core.attribution_line import AttributionLine
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.core.prefix_index import block_hashes
+from sglang_kevlar.core.request_fields import Effect
 from sglang_kevlar.server import media
 from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.outcome import RequestOutcome
@@ -92,6 +94,17 @@ class SglangRequest(InFlight):
                 tokens = self.attribution_line.tokens_without(tokens)
             self._blocks = block_hashes(tokens, namespace)
         return self._blocks
+
+    @property
+    def needs_exact_group(self) -> bool:
+        """Whether the request has a field whose state a resume through SGLang's HTTP API would lose."""
+        if not isinstance(self.message, TokenizedGenerateReqInput):
+            return False
+        value_of = request_fields.lookup_in(self.message)
+        if request_fields.first_used(value_of, Effect.LOST_STATE, Effect.LOST_DATA, in_token_mode=True):
+            return True
+        is_greedy = self.message.sampling_params.top_k == 1
+        return not is_greedy and bool(request_fields.needing_history(value_of, {}, False, True))
 
     @property
     def adapter(self) -> str | None:

@@ -63,7 +63,7 @@ def main(make_plugins: Callable[[LaunchPlan, Paths], Sequence[ServerPlugin]]) ->
 
     try:
         server_args = load_upstream(plan)
-        if not plan.kevlar.only_routes:  # a router follows the rollouts of its workers
+        if plan.model_files:  # the preparation has pinned the model
             hub.install(paths.hub)
         on_ready, wait = partial(status.send, {"status": "ready"}), partial(wait_for_promotion, args.turn_fd)
         serve(plan, paths, server_args, make_plugins(plan, paths), on_ready, args.sockets, wait)
@@ -150,7 +150,8 @@ def serve(
     app = http_server.app
     connections.install()
     http_protocol.lengthen_idle_timeout()
-    certificates.install(args, server_args.enable_ssl_refresh)
+    if server_args.enable_ssl_refresh:
+        certificates.renew_served()
     middleware.add_outermost(app, ClientConnections, args.stream_keep_alive)
     if contract.holds_or_warn("stream-fast-path"):
         from sglang_kevlar.server import fast_path_hooks
@@ -165,7 +166,7 @@ def serve(
     endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
     endpoints.patch_server_info(app, manager.count_ranks, manager.failover.groups.limits)
     present_limits.patch_model_cards(app, manager.failover.groups.limits)
-    if not args.only_routes:
+    if manager.duties.refuses_unsafe_routes:
         refused_routes.install(app)
     for plugin in plugins:
         plugin.add_routes(app)
@@ -174,8 +175,9 @@ def serve(
     access.install(app, keys)
     app_limits.install(app, args, manager.metrics, manager.failover.slots)
     early_keep_alive.install(app, args)
-    request_ids.install(app, args)
-    probe_paths.install(app, args.only_routes)
+    if args.request_id_headers:
+        request_ids.install(app, args.request_id_headers)
+    probe_paths.install(app, probe_paths.ALIASES)
     event_publishers.install(args.worker_groups * plan.attn_dp_size)
     for plugin in plugins:
         plugin.wrap_app(app)
@@ -203,7 +205,7 @@ def serve(
             log_startup_banner(server_args, plan.kevlar, manager, templates)
         on_ready()
 
-    options = {"execute_warmup_func": warmup.skip} if plan.kevlar.only_routes else {}
+    options = {} if manager.duties.warm_up is None else {"execute_warmup_func": manager.duties.warm_up}
     with launch_secret.offered(keys.secret):
         http_server._setup_and_run_http_server(
             server_args,

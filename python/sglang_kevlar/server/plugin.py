@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from sglang_kevlar.http_common.midstream_errors import RelayedResponses
     from sglang_kevlar.http_common.service import Service
     from sglang_kevlar.observability.metrics import NoMetrics
-    from sglang_kevlar.server.calls import ActiveCalls
+    from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry
     from sglang_kevlar.server.control_requests import ControlRequests, FlushStoredKv
     from sglang_kevlar.server.failover import MakeHooks, SglangFailover
 
@@ -94,6 +94,24 @@ class Rollout:
         """Raise HTTPException 409 while an update is under way."""
 
 
+@dataclass(frozen=True)
+class FrontendDuties:
+    """What a frontend does on behalf of its worker groups. The defaults are for replicas that run our scheduler."""
+
+    #: replaces SGLang's warm-up, and returns whether it has succeeded
+    warm_up: Callable[[ServerArgs], bool] | None = None
+    #: replaces `AdapterRegistry`
+    adapter_registry: type[AdapterRegistry] | None = None
+    #: whether the admin routes that would leave groups different from each other get 501 (`server.refused_routes`)
+    refuses_unsafe_routes: bool = True
+    #: whether a stream that its group finds invalid, as for its grammar, gets status 400 instead of an error event
+    refuses_invalid_streams: bool = True
+    #: whether SGLang's --crash-dump-folder gets the requests of a crashed group (`server.crash_dumps`)
+    writes_crash_dumps: bool = True
+    #: whether a shutdown stops waiting when a group fails to start
+    watches_starts: bool = True
+
+
 class ServerPlugin:
     """A feature's part in the frontend. The hooks are listed in the order of the process's life.
 
@@ -111,6 +129,10 @@ class ServerPlugin:
         return None
 
     # ---- construction of the tokenizer manager -------------------------------------------------------------------
+
+    def duties(self) -> FrontendDuties | None:
+        """A replacement for the default `FrontendDuties`. The first result is used."""
+        return None
 
     def make_metrics(self, groups: range) -> NoMetrics | None:
         """A replacement for `PrometheusMetrics`. Called only with --enable-metrics; the first result is used."""

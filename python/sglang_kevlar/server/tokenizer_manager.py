@@ -63,7 +63,7 @@ from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.runtime.processes.shutdown import Stage
 from sglang_kevlar.server import large_batches, schema_cache, thread_pools
 from sglang_kevlar.server.admin_mixin import AdminMixin, probed_group
-from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry, RouterAdapterRegistry
+from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry
 from sglang_kevlar.server.client_errors import BAD_VALUE_ERRORS, misread
 from sglang_kevlar.server.client_sessions import OPEN_RETRY_S, OPEN_TIMEOUT_S
 from sglang_kevlar.server.control_requests import ControlRequests
@@ -79,7 +79,15 @@ from sglang_kevlar.server.middleware import fail_unstarted_responses
 from sglang_kevlar.server.outcome import RequestOutcome, outcome_of
 from sglang_kevlar.server.output_event import OutputEvent
 from sglang_kevlar.server.output_mixin import OutputMixin
-from sglang_kevlar.server.plugin import CallConstraint, Frontend, Rollout, ServerPlugin, first_result, overriding
+from sglang_kevlar.server.plugin import (
+    CallConstraint,
+    Frontend,
+    FrontendDuties,
+    Rollout,
+    ServerPlugin,
+    first_result,
+    overriding,
+)
 from sglang_kevlar.server.present_limits import LengthChecks
 from sglang_kevlar.server.request_validation import check_call, check_embeddings, check_generates, check_vocabulary
 from sglang_kevlar.server.saved_drains import SavedDrains
@@ -128,6 +136,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.plan = plan
         self.paths = paths
         self.plugins = plugins
+        self.duties = first_result(plugin.duties() for plugin in plugins) or FrontendDuties()
         self._call_checkers = overriding(plugins, ServerPlugin.check_call)
         self._call_gates = overriding(plugins, ServerPlugin.admit_call)
         #: Calls in flight, each with the HTTP request that it ends with. Resumable streams are not included.
@@ -154,7 +163,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             plan.launch_id, limit, transport, owner, self._has_media, sheds, plan.kevlar.waiting_timeout, any_serves
         )
         self._attach_plugins()
-        registry = RouterAdapterRegistry if plan.kevlar.only_routes else AdapterRegistry
+        registry = self.duties.adapter_registry or AdapterRegistry
         on_unused = None if self.others is None else partial(self.others.too, "forget_adapter")
         self.lora_registry = registry(get_lora().lora_paths, self.calls, _current_call.get, on_unused)
         if contract.holds_or_warn("endpoint-threads"):
@@ -213,8 +222,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         self.saved_drains.restore()
         self.failover.hooks += [self.saved_drains, LengthChecks(self, self.failover.groups.limits)]
         self.crash_dumps = CrashDumps(self, f"kevlar-{plan.launch_id}-f{self.paths.frontend}")
-        # The external workers of a router write their own dumps.
-        if not plan.kevlar.only_routes and contract.holds_or_warn("crash-dumps"):
+        if self.duties.writes_crash_dumps and contract.holds_or_warn("crash-dumps"):
             self.failover.hooks.append(self.crash_dumps)
         self.history = History(self.failover.outputs.latency, self.groups.states)
         self.load_snapshot_reader = GroupLoadReader(self.failover.groups.channels, self.count_held)
@@ -426,7 +434,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             state.event = OutputEvent()  # safe to replace: no task waits for output yet
         if (outcome := _current_outcome.get()) is not None:
             outcome.submitted = True
-            outcome.has_unchecked_grammar |= _has_grammar(request) and not self.plan.kevlar.only_routes
+            outcome.has_unchecked_grammar |= _has_grammar(request) and self.duties.refuses_invalid_streams
         self.failover.submit(request, outcome, pinned_group, call)
         if self.calls.submitted(call, request.rid, state):
             self.failover.abort(AbortReq(rid=request.rid))
@@ -451,7 +459,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
                 is_stream = False  # SGLang then raises the error instead of streaming it
         aborted: Json | None = await super()._handle_abort_finish_reason(out, state, is_stream)
         outcome = _current_outcome.get()
-        if aborted is None or outcome is None or outcome.delivered or self.plan.kevlar.only_routes:
+        if aborted is None or outcome is None or outcome.delivered or not self.duties.refuses_invalid_streams:
             return aborted
         reason = aborted["meta_info"]["finish_reason"]
         if reason["status_code"] == 400:
@@ -557,7 +565,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
             is_paused=lambda: self.is_pause,
             paths=self.paths,
             in_fleet=self.plan.kevlar.in_fleet,
-            lifecycles=tuple if self.plan.kevlar.only_routes else self._lifecycles,
+            lifecycles=self._lifecycles if self.duties.watches_starts else tuple,
         )
         self._is_draining = True
         await shutdown.end(lambda: Stage.CUT.has_begun(self.paths))

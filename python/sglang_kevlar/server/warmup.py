@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import wait
 from functools import partial
@@ -18,8 +17,6 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from fastapi import HTTPException
-
-from sglang_kevlar.runtime.processes.port_probe import reach
 
 if TYPE_CHECKING:
     from sglang.srt.server_args import ServerArgs
@@ -181,23 +178,3 @@ def install(manager: KevlarTokenizerManager, server_args: ServerArgs) -> WarmupC
     http_server.requests = client
     http_server.execute_warmups = partial(client.run_custom, http_server.execute_warmups)
     return client
-
-
-def skip(server_args: ServerArgs) -> bool:
-    """Replaces SGLang's warm-up in a router, whose workers are warm already: only wait until the port is open."""
-    from sglang.srt.entrypoints import http_server
-    from sglang.srt.managers.tokenizer_manager import ServerStatus
-
-    while not _is_listening(server_args):
-        time.sleep(0.05)
-    http_server.get_global_state().tokenizer_manager.server_status = ServerStatus.Up
-    return True
-
-
-def _is_listening(server_args: ServerArgs) -> bool:
-    host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(server_args.host, server_args.host)
-    try:
-        reach(host, server_args.port, 5.0)
-        return True
-    except OSError:
-        return False

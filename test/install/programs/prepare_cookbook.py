@@ -70,7 +70,8 @@ def judge(flags, has_draft, variables, models):
     for model in models.values():
         argv = ["--model-path", str(model), *flags, *([DRAFT, str(model)] if has_draft else [])]
         try:
-            kevlar, plugins = KevlarArgs(worker_groups=1, listen="127.0.0.1:1"), preparation.plugins()
+            kevlar = KevlarArgs(worker_groups=1, listen="127.0.0.1:1")
+            plugins = preparation.plugins(kevlar)
             plan = prepare.prepare(Paths(str(FOLDER)), "0" * 8, kevlar, argv, plugins=plugins)
         except (LaunchRefusedError, SystemExit) as refusal:
             refusals.append(str(refusal)[:200])

@@ -8,7 +8,14 @@ from typing import Any
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.config.start_summary import fates, flag_warnings, handoff_warning, summary, untested_warning
+from sglang_kevlar.config.start_summary import (
+    fates,
+    flag_warnings,
+    handoff_warning,
+    router_summary,
+    summary,
+    untested_warning,
+)
 from sglang_kevlar.config.support_table import ERROR, RECOMPUTED, SERVED, Kind, Served
 
 
@@ -41,10 +48,6 @@ from sglang_kevlar.config.support_table import ERROR, RECOMPUTED, SERVED, Kind, 
             "and wait up to 60 s for such a group",
         ),
         (
-            {"worker_groups": 0, "worker_urls": ("http://a:1", "http://b:1")}, [], None,
-            "a router in front of 2 external workers; if one fails, its requests resume on another",
-        ),
-        (
             {"worker_urls": ("http://a:1",)}, [[0], [0]], None,
             "2 worker groups on the CPU, plus 1 external worker; a failed group's requests resume on the others",
         ),
@@ -54,6 +57,11 @@ def test_summary_describes_the_groups_and_their_failover(
     args: dict[str, object], gpu_ids: list[list[int]], devices: int | None, line: str
 ) -> None:
     assert summary(KevlarArgs(**args), gpu_ids, devices) == line
+
+
+def test_summary_of_a_router_counts_its_workers() -> None:
+    line = router_summary(KevlarArgs(worker_groups=0, worker_urls=("http://a:1", "http://b:1")))
+    assert line == "a router in front of 2 external workers; if one fails, its requests resume on another"
 
 
 def test_summary_says_why_there_are_not_more_groups() -> None:

@@ -337,7 +337,11 @@ def test_missing_mooncake_package_or_libraries_are_reported_at_launch(
         monkeypatch.syspath_prepend(str(tmp_path))
     with pytest.raises(prepare.LaunchRefusedError) as refused:
         prepare.prepare(
-            Paths(str(tmp_path)), "0" * 8, KevlarArgs(shadow_transport="mooncake"), [], plugins=preparation.plugins()
+            Paths(str(tmp_path)),
+            "0" * 8,
+            KevlarArgs(shadow_transport="mooncake"),
+            [],
+            plugins=preparation.plugins(KevlarArgs()),
         )
     message = str(refused.value)
     assert message.startswith("--shadow-transport mooncake: ") and cause in message

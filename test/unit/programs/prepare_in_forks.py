@@ -18,7 +18,7 @@ for run_dir, argv, gpus in json.loads(sys.argv[1]):
         os.dup2(os.open(f"{run_dir}/stderr", os.O_WRONLY | os.O_CREAT), 2)
         status = 1
         try:
-            status = prepare.main(argv, plugins())
+            status = prepare.main(argv, plugins)
         except SystemExit as exit_:
             status = exit_.code
         finally:

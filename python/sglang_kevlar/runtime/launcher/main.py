@@ -667,10 +667,16 @@ def version_text() -> str:
     return f"sglang-kevlar {__version__} (sglang {upstream})"
 
 
-def run(argv: Sequence[str], internal: Internal | None = None, multinode: MultiNodeLauncher | None = None) -> int:
+def run(
+    argv: Sequence[str],
+    internal: Internal | None = None,
+    multinode: MultiNodeLauncher | None = None,
+    needs_model: Callable[[KevlarArgs], bool] = lambda _: True,
+) -> int:
     """Run a server with these flags until it shuts down. Returns the exit status.
 
     ``multinode``: takes over if the flags spread one model over several hosts. Without it, such flags are refused.
+    ``needs_model``: False for flags with which a feature finds the model by itself, and no process runs it.
     """
     if "--version" in argv:
         print(version_text())
@@ -684,10 +690,10 @@ def run(argv: Sequence[str], internal: Internal | None = None, multinode: MultiN
             return multinode.run(node, argv)
     in_file = given_flags.in_file(argv)
     kevlar, upstream_argv = cli.split_args(argv, in_file)
-    flag_errors.exit_on_mistake(upstream_argv, needs_model=not kevlar.only_routes)
+    flag_errors.exit_on_mistake(upstream_argv, needs_model=needs_model(kevlar))
     left_open = cli.left_open([*in_file, *argv])
     os.environ.pop(PARENT_ENV, None)
-    engine_environment.prepare(upstream_argv, kevlar.only_routes)
+    engine_environment.prepare(upstream_argv, needs_model(kevlar))
     internal = internal or Internal()
     ports, found = HeldPorts(), [] if internal.groups_only else known_listeners(kevlar, upstream_argv)
     require_port_for_registration(kevlar, found)

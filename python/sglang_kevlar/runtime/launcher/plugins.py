@@ -82,6 +82,13 @@ class PreparationPlugin:
         """Return the flags that SGLang is to parse. SGLang is imported by now. May block."""
         return argv
 
+    def leaves_model_to_workers(self) -> bool:
+        """Whether the workers load and update the model by themselves.
+
+        The launch then pins no commit and no file, and does not report how its model's features fail over.
+        """
+        return False
+
     def decisions_of_replicas(self, launch: FrontendLaunch) -> Mapping[str, object]:
         """Return what SGLang has decided on the replicas' hardware, by field of ``ServerArgs``. May block.
 
@@ -100,3 +107,7 @@ class PreparationPlugin:
     def why_no_reset(self) -> str:
         """Why the feature rules out a reset; empty if it does not."""
         return ""
+
+    def summary(self) -> str | None:
+        """A replacement for `config.start_summary.summary`. The first result is used."""
+        return None

@@ -17,7 +17,7 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -76,7 +76,7 @@ _RELAYED = {
 }
 
 
-def main(argv: Sequence[str], plugins: Sequence[PreparationPlugin] = ()) -> int:
+def main(argv: Sequence[str], make_plugins: Callable[[KevlarArgs], Sequence[PreparationPlugin]]) -> int:
     if "--" not in argv:
         raise SystemExit("usage: prepare --run-dir D --launch-id I --kevlar JSON -- <sglang flags>")
     split = list(argv).index("--")
@@ -94,7 +94,7 @@ def main(argv: Sequence[str], plugins: Sequence[PreparationPlugin] = ()) -> int:
     http = not own.no_http and join is None
     paths, flags = Paths(own.run_dir), list(argv[split + 1 :])
     try:
-        prepare(paths, own.launch_id, kevlar, flags, http, join, own.left_open, own.sockets, plugins)
+        prepare(paths, own.launch_id, kevlar, flags, http, join, own.left_open, own.sockets, make_plugins(kevlar))
     except LaunchRefusedError as refusal:
         drop_in.report_refusal(str(refusal))
         return EXIT_CONFIG
@@ -147,15 +147,18 @@ def prepare(
 
     # Resolve the flags, and decide what depends on the model and the host.
     _check_model_path(server_args)
-    _pin_names(paths, kevlar, server_args, join)
-    _pin_files(paths, kevlar, server_args)
+    owns_model = not any(plugin.leaves_model_to_workers() for plugin in plugins)
+    if owns_model:
+        _pin_names(paths, server_args, join)
+        _pin_files(paths, server_args)
     if kevlar.has_only_remote_groups:
         _resolve_like_replicas(FrontendLaunch(launch_id, kevlar, server_args, _decided(server_args), argv), plugins)
     else:
         _resolve_and_check(server_args, node)
-    _pin_files(paths, kevlar, _decided(server_args))  # SGLang may have chosen a template, or downloaded the model
+    if owns_model:
+        _pin_files(paths, _decided(server_args))  # SGLang may have chosen a template, or downloaded the model
     used, kinds = _served(server_args)
-    why_no_kv_reuse = _why_no_kv_reuse(kevlar, server_args, used, kinds)
+    why_no_kv_reuse = _why_no_kv_reuse(server_args, used, kinds, owns_model)
     if why_no_kv_reuse:
         kevlar = msgspec.structs.replace(kevlar, keep_kv="off", shadow_memory=0)
     capacity = group_count.HostCapacity(_decided(server_args).device)
@@ -198,9 +201,9 @@ def prepare(
         _warn_of_host_limits()
     if join is None:
         text = summary(kevlar, plan.gpu_ids, capacity.devices, why_no_more_groups, why_no_gpu, plan.makes_next)
-        logger.info("SGLang-Kevlar: %s.", text)
+        logger.info("SGLang-Kevlar: %s.", _summary_of(plugins) or text)
         _warn_of_frontend_limits(plan, why_fewer)
-        if not kevlar.only_routes:
+        if owns_model:
             dtype = str(getattr(_model_config(server_args), "dtype", server_args.dtype)).removeprefix("torch.")
             logger.info("%s.", fates(used, kinds, dtype, plan.on_device))
             _log_fault_tolerance(kevlar, plan, used, kinds, why_no_standby)
@@ -300,9 +303,9 @@ def _check_model_path(server_args: ServerArgs) -> None:
         logger.info("%s is not a local directory. Looking it up on the model hub.", server_args.model_path)
 
 
-def _pin_names(paths: Paths, kevlar: KevlarArgs, server_args: ServerArgs, join: JoinArgs | None) -> None:
+def _pin_names(paths: Paths, server_args: ServerArgs, join: JoinArgs | None) -> None:
     """Resolve the names in the flags now, so that groups of other hosts get their commits too."""
-    if kevlar.only_routes or not _loads_model_config(server_args):
+    if not _loads_model_config(server_args):
         return
     names = [
         (server_args.model_path, server_args.revision),
@@ -317,10 +320,9 @@ def _pin_names(paths: Paths, kevlar: KevlarArgs, server_args: ServerArgs, join: 
         hub.pin(name, revision)
 
 
-def _pin_files(paths: Paths, kevlar: KevlarArgs, flags: Any) -> None:
-    if not kevlar.only_routes:  # a router follows the rollouts of its workers
-        model_files.install(paths.model_files)
-        model_files.keep(flags)
+def _pin_files(paths: Paths, flags: Any) -> None:
+    model_files.install(paths.model_files)
+    model_files.keep(flags)
 
 
 def _resolve_and_check(server_args: ServerArgs, node: NodeArgs | None) -> None:
@@ -347,11 +349,11 @@ def _resolve_like_replicas(launch: FrontendLaunch, plugins: Sequence[Preparation
         _set_envs_and_config(server_args)
 
 
-def _why_no_kv_reuse(kevlar: KevlarArgs, server_args: ServerArgs, used: list[Served], kinds: list[Kind]) -> str:
+def _why_no_kv_reuse(server_args: ServerArgs, used: list[Served], kinds: list[Kind], owns_model: bool) -> str:
     """The flags, model, SGLang release or host that rule out KV reuse, or "". Logs the features the release lacks."""
     causes = [support_matrix.option(row.field) for row in used if row.recovery_mode == RECOMPUTED or row.alone]
     causes += [kind.name.lower() for kind in kinds if kind.recovery_mode == RECOMPUTED]
-    if not kevlar.only_routes:
+    if owns_model:
         upstream_check.warn_of_lost_features(speculates=bool(server_args.speculative_algorithm))
         if not causes and not contract.holds_or_warn("kv-reuse"):
             causes.append("this SGLang release")
@@ -372,6 +374,10 @@ def _share_host_memory(kevlar: KevlarArgs, server_args: ServerArgs, host: group_
 
 def _why_no_reset(plan: LaunchPlan, launch: ResolvedLaunch, plugins: Sequence[PreparationPlugin]) -> str:
     return next(filter(None, (plugin.why_no_reset() for plugin in plugins)), "") or why_no_reset(plan, launch.view)
+
+
+def _summary_of(plugins: Sequence[PreparationPlugin]) -> str | None:
+    return next(filter(None, (plugin.summary() for plugin in plugins)), None)
 
 
 def _why_no_standby(
@@ -672,7 +678,7 @@ def _plan(
         host=server_args.host,
         port=server_args.port,
         server_args_file=paths.server_args,
-        model_files="" if kevlar.only_routes else paths.model_files,
+        model_files=paths.model_files,
     )
 
 

@@ -15,5 +15,5 @@ gc.disable()
 with tempfile.TemporaryDirectory() as folder:
     mocked_gpus.mock(os.environ[mocked_gpus.HARDWARE], Path(folder))
     with cuda_probe.from_a_child():
-        status = prepare.main(sys.argv[1:], plugins())
+        status = prepare.main(sys.argv[1:], plugins)
 os._exit(status)

@@ -41,7 +41,8 @@ def application(router: StandaloneRouter, settings: Settings, keys: Keys, metric
     if keys.api_key is not None:
         app = MessagesKey(KeyCheck(app, keys), keys.api_key)
     admin_paths = frozenset({routes.PATH, *sglang_routes.ADMIN_PATHS})
-    connection_limit.configure(is_router=True, admin_paths=admin_paths, on_refused=metrics.refused)
+    connection_limit.configure(admin_paths, metrics.refused)
+    connection_limit.count_worker_connections()
     if args.max_concurrent_requests > 0 or args.request_timeout_secs:
         app = Limits(app, args, admin_paths, metrics, router.failover.slots)
     app = CORSMiddleware(

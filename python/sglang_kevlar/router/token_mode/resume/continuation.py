@@ -47,14 +47,6 @@ class Segment:
     stops_start: int = 0
 
 
-def resumes_exactly(message: Any) -> bool:
-    """Whether an external worker would resume this request exactly."""
-    if not isinstance(message, TokenizedGenerateReqInput):
-        return True
-    is_greedy, value_of = message.sampling_params.top_k == 1, request_fields.lookup_in(message)
-    return not _lost_field(message) and (is_greedy or not request_fields.needing_history(value_of, {}, False, True))
-
-
 def next_segment(
     message: TokenizedGenerateReqInput,
     asked: Mapping[str, Any],

@@ -1,25 +1,18 @@
-"""Connects external workers to the failover core: a placement hint, and the messages of `messages`."""
+"""Handles the messages of `messages` in the failover core."""
 
 from __future__ import annotations
 
 from sglang_kevlar.core.group_source import Channel
-from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.http_common import response_marks
 from sglang_kevlar.router.shared.worker_meta import WorkerMeta
-from sglang_kevlar.router.token_mode.resume.continuation import resumes_exactly
 from sglang_kevlar.router.token_mode.resume.messages import ApproximateOutput, WorkerFieldsOutput
 from sglang_kevlar.server.failover import SglangFailover
-from sglang_kevlar.server.in_flight import SglangRequest
 
 
 class ExternalWorkerHooks(RequestHooks):
     def __init__(self, failover: SglangFailover) -> None:
         self._failover = failover
-
-    def needs_exact_group(self, request: InFlight) -> bool:
-        assert isinstance(request, SglangRequest)
-        return not resumes_exactly(request.message)
 
     def on_message(self, channel: Channel, message: object) -> bool:
         if not isinstance(message, ApproximateOutput | WorkerFieldsOutput):

@@ -11,6 +11,7 @@ from sglang_kevlar.config import given_flags
 from sglang_kevlar.config.address_flags import usable_key
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
+from sglang_kevlar.config.start_summary import router_summary
 from sglang_kevlar.router.token_mode.startup import plan as frontend_plan
 from sglang_kevlar.router.token_mode.startup.worker_flags import Frontend
 from sglang_kevlar.router.workers import probe, tls
@@ -48,22 +49,33 @@ class RouterPreparation(PreparationPlugin):
         self._frontend = frontend_plan.decide(first, argv, parse)
         return self._frontend.argv
 
+    def leaves_model_to_workers(self) -> bool:
+        """A router follows the rollouts of its workers."""
+        return self._launch is not None
+
     def extend_plan(self, plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:
         if self._frontend is None:
             return plan
         return msgspec.structs.replace(
             plan,
+            model_files="",
             unread=self._frontend.unread,
             init_info=self._frontend.init_info,
             worker_settings=self._frontend.settings,
             has_own_limits=self._frontend.has_own_limits,
         )
 
+    def summary(self) -> str | None:
+        if self._launch is None:
+            return None
+        kevlar, _ = self._launch
+        return router_summary(kevlar)
+
 
 def set_up_access(kevlar: KevlarArgs, argv: Sequence[str]) -> str | None:
     """Load the certificates for external workers, and return their API key. Raises LaunchRefusedError."""
     key = kevlar.worker_api_key or given_flags.key(argv, "api_key")
-    if (kevlar.only_routes or kevlar.worker_urls) and (problem := usable_key(key or None)):
+    if kevlar.has_external_workers and (problem := usable_key(key or None)):
         raise LaunchRefusedError(f"--api-key, which is sent to the workers, {problem}")
     tls.use(kevlar)
     if problem := tls.problem(kevlar):

@@ -67,7 +67,7 @@ def application(servers: WorkerRegistry, keys: access.Keys) -> FastAPI:
     app.add_api_route("/{path:path}", no_worker, methods=["GET", "POST", "PUT", "DELETE"])
     http_api.check_keys(app, keys.api_key, keys.admin_key)
     access.install(app, keys)
-    probe_paths.install(app, only_routes=True)  # frameworks ask for /health before they add a server
+    probe_paths.install(app, probe_paths.ROUTER_ALIASES)  # frameworks ask for /health before they add a server
     return app
 
 
