@@ -15,13 +15,14 @@ from typing import Any
 from placement.engine import PROMOTION_TOKEN_S, Engine, Job
 from placement.traces import TRACE_BLOCK
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core import clock, group_messages
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_source import Channel, GroupSource, Place, QueuedChannel
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.journal import Attempt, Entry, Journal
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
@@ -239,14 +240,11 @@ class Frontend(Failover[TraceRequest]):
 
     def add(self, replica: int, engine: Engine) -> None:
         self._engines[replica] = engine
-        info: dict[str, object] = {
-            "max_total_num_tokens": engine.gpu.pool_tokens,
-            group_messages.HARDWARE: engine.gpu.name,
-        }
+        info = InitInfo(max_total_num_tokens=engine.gpu.pool_tokens, hardware=engine.gpu.name)
         if engine.store is not None and engine.holder is None:
-            info[group_messages.PROMOTION_TOKEN_S] = PROMOTION_TOKEN_S
-            info[group_messages.INHERITS_STORE] = True
-            info[group_messages.KV_REUSE_TOKENS] = {"kv-replication": engine.store.pool_tokens}
+            info.promotion_token_s = PROMOTION_TOKEN_S
+            info.inherits_store = True
+            info.kv_reuse_tokens = {"kv-replication": engine.store.pool_tokens}
         table = self._source.table
         self._source.act(table.begins(table.groups[replica], info, clock.monotonic()))
 

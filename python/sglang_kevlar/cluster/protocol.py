@@ -78,7 +78,7 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     #: How many times the group has started, as counted on the group's host.
     epoch: Number
     phase: GroupPhase
-    #: SGLang's `Scheduler.get_init_info`, while the group is ready.
+    #: The group's first message (`core.init_info`), while the group is ready.
     init_info: dict[str, object] | None = None
     #: Why the last epoch ended, or why the current one cannot start.
     cause: Text = ""

@@ -13,7 +13,6 @@ from sglang_kevlar.cluster.sessions.link import Event as SessionEvent
 from sglang_kevlar.cluster.sessions.link import Joined
 from sglang_kevlar.cluster.source import RECONNECT_DELAY_S, GroupSessions, listener_of
 from sglang_kevlar.config.plan import LaunchPlan
-from sglang_kevlar.core.group_messages import WEIGHTS_AT
 from sglang_kevlar.core.group_source import Channel, GroupSource
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import Event, GroupReady
@@ -68,7 +67,7 @@ class _WeightOffers(RequestHooks):
         self._sessions = sessions
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
-        self._sessions.offer_weights(ready.group, ready.init_info.get(WEIGHTS_AT))
+        self._sessions.offer_weights(ready.group, ready.init_info.weights_at)
 
 
 class _FirstRemoteGroup:

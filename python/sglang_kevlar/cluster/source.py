@@ -28,7 +28,7 @@ from sglang_kevlar.config import keys
 from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.group_lifecycle import REMOVED, GroupLifecycle
-from sglang_kevlar.core.group_messages import IS_PREFILL, KillGroupMessage
+from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import CannotSendError, GroupSource, Place, processes
 from sglang_kevlar.core.membership import Event, GroupReady
 from sglang_kevlar.kv.replication.status import summary
@@ -143,7 +143,7 @@ class GroupSessions(GroupSource):
             host=current.host,
             local=False,
             standby=current.role == "standby",
-            is_prefill=bool(ready.init_info.get(IS_PREFILL)),
+            is_prefill=ready.init_info.is_prefill,
             version=current.version,
             endpoints=tuple(ready.shadow_endpoints),
         )
@@ -155,12 +155,12 @@ class GroupSessions(GroupSource):
         self._channels[lifecycle.group] = channel
         return channel
 
-    def offer_weights(self, group: int, endpoints: object) -> None:
+    def offer_weights(self, group: int, endpoints: str | list[str]) -> None:
         """Tell starting groups where the ranks of ``group``, local or remote, offer their weights."""
         known = self.listener.sessions.weights
         for gone in [g for g in known if g >= self._plan.kevlar.worker_groups and g not in self.table.groups]:
             del known[gone]
-        known[group] = [str(each) for each in endpoints] if isinstance(endpoints, list) and any(endpoints) else []
+        known[group] = endpoints if isinstance(endpoints, list) and any(endpoints) else []
 
     def end(self, order: KillGroupMessage) -> None:
         g = self.table.groups.get(order.group)

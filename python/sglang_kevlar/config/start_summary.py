@@ -101,7 +101,7 @@ def why_approximate(used: Sequence[Served]) -> str:
 
 
 def kv_reuse(tokens: Mapping[str, int]) -> str:
-    """``tokens``: a ready group's `core.group_messages.KV_REUSE_TOKENS`."""
+    """``tokens``: a ready group's `InitInfo.kv_reuse_tokens`."""
     sources = {"persistent-kv": "its persistent KV pool", "kv-replication": "the copy in host memory"}
     reused = [f"up to {tokens[name]:,} tokens from {source}" for name, source in sources.items() if tokens.get(name)]
     if not reused:

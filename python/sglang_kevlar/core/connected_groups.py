@@ -9,32 +9,11 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-import msgspec
-
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.batch_sizes import BatchRules
 from sglang_kevlar.core.borrowing import Borrowing
 from sglang_kevlar.core.context_limits import ContextLimits
-from sglang_kevlar.core.feature_switches import WEIGHT_DAEMONS
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, choose_serving
-from sglang_kevlar.core.group_limits import GroupLimits
 from sglang_kevlar.core.group_load import GroupLoad
-from sglang_kevlar.core.group_messages import (
-    ADAPTER_SLOTS,
-    BATCH_RULES,
-    GPU_NAME,
-    HARDWARE,
-    HAS_HOST_CACHE,
-    INHERITS_STORE,
-    KV_REUSE_TOKENS,
-    PROMOTION_TOKEN_S,
-    QUEUE_RULES,
-    REDUCED_LAYOUT,
-    REQUEST_PLACES,
-    SWITCHES,
-    WEIGHTS_ID,
-    WEIGHTS_NAME,
-)
 from sglang_kevlar.core.group_source import Channel, ChannelFullError
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.core.interfaces import GroupMetrics, RequestHooks
@@ -113,30 +92,25 @@ class ConnectedGroups:
         group, epoch = ready.group, ready.epoch
         assert group not in self.channels, f"group {group} is attached twice"
         channel = self.channels[group] = self.worker_groups.open(ready)
-        pool_tokens = int(ready.init_info.get("max_total_num_tokens") or 0)  # type: ignore[call-overload]
-        places = int(ready.init_info.get(REQUEST_PLACES) or 0)  # type: ignore[call-overload]
-        ready.lifecycle.known.limits = GroupLimits.reported_in(ready.init_info)
-        if isinstance(reduced := ready.init_info.get(REDUCED_LAYOUT), list):
-            tp_size, pp_size, share = reduced
-            ready.lifecycle.reduced = ReducedLayout(Layout(tp_size, pp_size), share)
-        self.limits.on_ready(ready.lifecycle.known)
-        if isinstance(rules := ready.init_info.get(QUEUE_RULES), list):
-            self.queue_rules = QueueRules(*rules)
-        ready.lifecycle.hardware = str(ready.init_info.get(HARDWARE) or "")
-        ready.lifecycle.connected_at = clock.monotonic()
-        switches = ready.init_info.get(SWITCHES)
-        ready.lifecycle.knows_reset = isinstance(switches, dict) and RESET in switches
-        ready.lifecycle.has_weight_daemons = WEIGHT_DAEMONS in ready.init_info
-        with contextlib.suppress(msgspec.ValidationError):
-            ready.lifecycle.batch_rules = msgspec.convert(ready.init_info.get(BATCH_RULES), BatchRules)
-        adapter_slots = int(ready.init_info.get(ADAPTER_SLOTS) or 0)  # type: ignore[call-overload]
-        self.router.add(ready.lifecycle, self.dp_ranks * pool_tokens, self.dp_ranks * places, adapter_slots)
+        info, lifecycle = ready.init_info, ready.lifecycle
+        lifecycle.known.limits = info.limits
+        if info.reduced_layout is not None:
+            tp_size, pp_size, share = info.reduced_layout
+            lifecycle.reduced = ReducedLayout(Layout(tp_size, pp_size), share)
+        self.limits.on_ready(lifecycle.known)
+        if info.queue_rules is not None:
+            self.queue_rules = info.queue_rules
+        lifecycle.hardware = info.hardware
+        lifecycle.connected_at = clock.monotonic()
+        lifecycle.knows_reset = RESET in (info.switches or ())
+        lifecycle.has_weight_daemons = bool(info.has_weight_daemons)
+        if info.batch_rules is not None:
+            lifecycle.batch_rules = info.batch_rules
+        pool_tokens = self.dp_ranks * (info.max_total_num_tokens or 0)
+        self.router.add(lifecycle, pool_tokens, self.dp_ranks * info.request_places, info.adapter_slots)
         self._describe_caches(ready)
-        ready.lifecycle.gpu_name = str(ready.init_info.get(GPU_NAME) or "")
-        ready.lifecycle.identify(
-            name=WeightsName(str(ready.init_info.get(WEIGHTS_NAME) or CHANGING)),
-            fingerprint=str(ready.init_info.get(WEIGHTS_ID) or ""),
-        )
+        lifecycle.gpu_name = info.gpu_name
+        lifecycle.identify(name=WeightsName(info.weights_name or CHANGING), fingerprint=info.weights_id)
         for hook in self.hooks:
             hook.on_group_connected(channel, ready)
         # The group's counters exist from now on, so that Prometheus sees them rise from zero.
@@ -147,14 +121,14 @@ class ConnectedGroups:
 
     def _describe_caches(self, ready: GroupReady) -> None:
         """Tell placement what the group keeps beside its KV pool."""
-        load = self.router.load_of(ready.group)
-        if isinstance(token_s := ready.init_info.get(PROMOTION_TOKEN_S), float):
-            load.promotion_token_s = token_s
-        if isinstance(reused := ready.init_info.get(KV_REUSE_TOKENS), dict):
-            load.stored.capacity_tokens = reused.get("kv-replication") or load.stored.capacity_tokens
-        if not ready.init_info.get(INHERITS_STORE):
+        info, load = ready.init_info, self.router.load_of(ready.group)
+        if info.promotion_token_s is not None:
+            load.promotion_token_s = info.promotion_token_s
+        if info.kv_reuse_tokens is not None:
+            load.stored.capacity_tokens = info.kv_reuse_tokens.get("kv-replication") or load.stored.capacity_tokens
+        if not info.inherits_store:
             load.stored.blocks.clear()
-        if ready.init_info.get(HAS_HOST_CACHE):
+        if info.has_host_cache:
             ready.lifecycle.prompts.capacity_tokens = math.inf
 
     def lost(self, channel: Channel) -> None:

@@ -67,7 +67,7 @@ class Switch(msgspec.Struct, frozen=True):
 
 
 PENDING = Switch("pending", "operator", "it is enabled, and starts with `ctl restart`")
-#: The optional feature of `weights.daemons`. It is also a key in the ``init_info`` of groups that may have daemons.
+#: The optional feature of `weights.daemons`.
 WEIGHT_DAEMONS = "weight-daemons"
 #: for the reset and the weight cache daemons of a group in which an audit has found corruption: it needs new processes
 DISTRUSTED = Switch("checking", reason="an audit has found corruption")

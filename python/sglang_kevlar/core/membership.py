@@ -27,6 +27,7 @@ from sglang_kevlar.core.group_messages import (
 )
 from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.heartbeat import Observation
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.core.settings import FailoverSettings
 
@@ -36,14 +37,15 @@ class GroupReady:
     """The processes of a group are ready. The other events identify the epoch by ``group`` and ``epoch``."""
 
     lifecycle: GroupLifecycle
-    #: SGLang's Scheduler.get_init_info of rank 0
-    init_info: dict[str, object]
+    init_info: InitInfo
     #: as in `GroupReportMessage`, like the following fields
     shadow_endpoints: list[str] = field(default_factory=list)
     formed: GroupFormed | None = None
     formed_s: float = 0.0
     recovery: Recovery | None = None
     worn_s: float = 0.0
+    #: of a group of this host: ``init_info`` as it was sent, with all of SGLang's keys, for a gateway to pass on
+    sent_init_info: dict[str, object] | None = field(default=None, compare=False)
 
     @property
     def group(self) -> int:
@@ -125,8 +127,8 @@ class GroupTable(Generic[G]):
         #: all groups that are known, also those that are lost and may come back
         self.groups: dict[int, G] = {}
 
-    def begins(self, g: G, init_info: dict[str, object], now: float) -> list[Event]:
-        """The next epoch of a group has begun, and is ready. ``init_info``: see `GroupReady`."""
+    def begins(self, g: G, init_info: InitInfo, now: float) -> list[Event]:
+        """The next epoch of a group has begun, and is ready."""
         events = self.ends(g, g.epoch, Loss("report", f"superseded by epoch {g.epoch + 1}", now), now)
         self._begin(g, g.epoch + 1, now)
         return [*events, self._become_ready(GroupReady(g.lifecycle, init_info), now)]
@@ -262,12 +264,13 @@ class GroupMembership(GroupTable[Group]):
         elif g.lifecycle.state == "starting" and report.phase == "ready":
             ready = GroupReady(
                 g.lifecycle,
-                report.init_info or {},
+                InitInfo.read(report.init_info),
                 report.shadow_endpoints,
                 report.formed,
                 report.formed_s,
                 report.recovery,
                 report.worn_s,
+                report.init_info,
             )
             events.append(self._become_ready(ready, now))
         return events

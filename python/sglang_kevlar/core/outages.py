@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 
-from sglang_kevlar.core.group_messages import WEIGHTS_FROM
+from sglang_kevlar.core.init_info import InitInfo
 
 #: The summary of an outage that has spent this long on weights says how to avoid that.
 SLOW_LOAD_S = 30.0
@@ -70,17 +70,16 @@ class Outages:
         for known in (self._lost_at, self._until_ready, self.last):
             known.pop(group, None)  # type: ignore[attr-defined]
 
-    def ready(self, group: int, now: float, took: float, init_info: Mapping[str, object]) -> None:
+    def ready(self, group: int, now: float, took: float, init_info: InitInfo) -> None:
         """The processes of a group are ready, ``took`` seconds after the first of them was started."""
         if (lost_at := self._lost_at.get(group)) is None:
             return
-        said = init_info.get("startup_time")
-        startup: Mapping[str, object] = said if isinstance(said, Mapping) else {}
+        startup = init_info.startup_time or {}
         # Surviving ranks, spares and warm standbys have done some of the work before the group was lost.
         took = min(took, seconds := now - lost_at)
         weights = min(_seconds(startup.get("load_weight")), took)
         graphs = min(_seconds(startup.get("cuda_graph")), took - weights)
-        started, weights_from = took - weights - graphs, str(init_info.get(WEIGHTS_FROM, ""))
+        started, weights_from = took - weights - graphs, init_info.weights_from
         advice = self.slow_load_advice if weights >= SLOW_LOAD_S else ""
         self._until_ready[group] = Outage(seconds, seconds - took, started, weights, graphs, 0.0, weights_from, advice)
 

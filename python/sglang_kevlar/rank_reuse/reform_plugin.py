@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from sglang.srt.managers.io_struct import FreezeGCReq
 
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.rank_reuse import communicators, device_aborts, teardown
 from sglang_kevlar.rank_reuse.epoch_loop import EpochLoop
 from sglang_kevlar.rank_reuse.reform_method import LEAVE
@@ -82,8 +83,8 @@ class ReformPlugin(RankPlugin):
         self._scheduler = scheduler
         return True
 
-    def add_init_info(self, info: dict[str, Any]) -> None:
-        info["startup_time"] = self._model.seconds_for(info.get("startup_time") or {})
+    def add_init_info(self, info: InitInfo) -> None:
+        info.startup_time = self._model.seconds_for(info.startup_time or {})
 
     def wrap_loop(self, loop: Callable[[], None]) -> Callable[[], None]:
         def run() -> None:

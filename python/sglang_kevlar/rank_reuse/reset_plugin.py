@@ -23,6 +23,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import ErrorKind, is_gpu_error, is_out_of_memory, kind_of_error
 from sglang_kevlar.core.evidence import Verdict
 from sglang_kevlar.core.feature_switches import DISTRUSTED
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.recovery import RESET, Obstacle
 from sglang_kevlar.rank_reuse.canary import Canary
 from sglang_kevlar.rank_reuse.canary_recorder import CanaryRecorder
@@ -151,7 +152,7 @@ class ResetPlugin(RankPlugin):
     def _allocated_bytes(self) -> int:
         return 0 if self._scheduler.device == "cpu" else int(self._scheduler.device_module.memory_allocated())
 
-    def add_init_info(self, info: dict[str, Any]) -> None:
+    def add_init_info(self, info: InitInfo) -> None:
         self._is_serving = True
         self._memory.sample(self._scheduler.forward_ct)
         if self._is_reset:

@@ -18,7 +18,7 @@ from sglang.srt.entrypoints.engine import SchedulerInitResult, init_tokenizer_ma
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths, instance_id
-from sglang_kevlar.core.group_messages import KV_IDENTITY, GroupReportMessage
+from sglang_kevlar.core.group_messages import GroupReportMessage
 from sglang_kevlar.runtime.bootstrap import port_args
 from sglang_kevlar.server.plugin import ServerPlugin, StartupWatch
 from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
@@ -113,7 +113,7 @@ class GroupsEngine(frontend_api.Engine):
                 return
             watches = [watch for plugin in cls.plugins if (watch := plugin.startup_watch(server_args)) is not None]
             infos.append(dict(wait_for_first_group(cls.paths, watches)))
-            infos[-1].pop(KV_IDENTITY, None)  # /server_info would show it
+            infos[-1].pop("kv_identity", None)  # /server_info would show it
 
         return SchedulerInitResult(scheduler_infos=infos, wait_for_ready=wait_for_ready), []
 

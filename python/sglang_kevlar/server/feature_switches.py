@@ -16,7 +16,6 @@ from sglang_kevlar.core.batch_limits import CLEAN_S, BatchLimit
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRules
 from sglang_kevlar.core.feature_switches import KV_REUSE, SWITCHABLE, Switch, SwitchBoard
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.group_messages import HAD_CRASHED, SWITCHES
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
@@ -113,17 +112,16 @@ class _Hooks(RequestHooks):
         return self._paths.frontend == 0 and channel.assigns_shadow()
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
-        try:
-            switches = msgspec.convert(ready.init_info.get(SWITCHES), dict[str, Switch])
-        except msgspec.ValidationError:  # an external worker
+        if ready.init_info.switches is None:  # an external worker
             return
+        switches = dict(ready.init_info.switches)
         self._epochs[ready.group] = ready.lifecycle, clock.monotonic()
         if ready.lifecycle.batch_rules is not None:
             self._batch_rules[ready.group] = ready.lifecycle.batch_rules
         kept = switches.get(BATCH_LIMIT)
         if kept is not None and kept.limit and ready.group not in self._board.switches:
             self._limits.adopt(ready.lifecycle, kept.limit, kept.is_permanent)
-        self._board.on_ready(ready.group, switches, bool(ready.init_info.get(HAD_CRASHED)))
+        self._board.on_ready(ready.group, switches, bool(ready.init_info.had_crashed))
         self._follow(ready.lifecycle)
 
     def on_group_lost(self, group: int, epoch: int) -> None:

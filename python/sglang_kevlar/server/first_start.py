@@ -8,7 +8,6 @@ import math
 from sglang_kevlar.config.plan import LaunchPlan
 from sglang_kevlar.config.start_summary import handoff_warning, kv_reuse
 from sglang_kevlar.core.admission import HoldQueue
-from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, START_S
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
@@ -25,13 +24,13 @@ class StartHooks(RequestHooks):
         self._has_logged = False
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
-        if isinstance(start_s := ready.init_info.get(START_S), float) and self._plan.measures_hold_timeout:
+        if (start_s := ready.init_info.start_s) is not None and self._plan.measures_hold_timeout:
             # A first start may include a download.
             timeout_s = math.ceil(min(HOLD_FACTOR * start_s, self._plan.kevlar.start_timeout))
             if timeout_s > self._hold.timeout_s:
                 self._hold.timeout_s = timeout_s
                 logger.info("A start took %.0f s, so requests wait up to %d s for a worker group.", start_s, timeout_s)
-        if isinstance(tokens := ready.init_info.get(KV_REUSE_TOKENS), dict) and not self._has_logged:
+        if (tokens := ready.init_info.kv_reuse_tokens) is not None and not self._has_logged:
             self._has_logged = True
             logger.info("%s.", kv_reuse(tokens))
             if warning := handoff_warning(self._plan, tokens):

@@ -15,7 +15,6 @@ from urllib.parse import urlsplit
 from sglang_kevlar.config.addresses import join_address, split_address
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
-from sglang_kevlar.core.group_messages import KV_IDENTITY, KV_TOKEN_BYTES
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
@@ -44,7 +43,7 @@ class KvHolders(RequestHooks):
         self._groups = failover.groups
         self._source = source
         self._is_on = is_on
-        #: the `KV_IDENTITY` of each own group
+        #: the `InitInfo.kv_identity` of each own group
         self._identities: dict[int, object] = {}
         #: the borrowed epochs whose stores are being checked, or have been
         self._checked: set[GroupLifecycle] = set()
@@ -77,12 +76,12 @@ class KvHolders(RequestHooks):
         return hashlib.sha256(repr(parts).encode()).hexdigest()
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
-        location, token_bytes = self._source.neighbours.location, ready.init_info.get(KV_TOKEN_BYTES)
+        location, token_bytes = self._source.neighbours.location, ready.init_info.kv_token_bytes
         is_first_start = not self._identities
-        if is_first_start and location is not None and isinstance(token_bytes, int):
+        if is_first_start and location is not None and token_bytes is not None:
             logger.info("%s.", describe_traffic(token_bytes, location))
-        identity = ready.init_info.get(KV_IDENTITY)
-        self._identities[channel.group] = sorted(identity.items()) if isinstance(identity, dict) else None
+        identity = ready.init_info.kv_identity
+        self._identities[channel.group] = sorted(identity.items()) if identity is not None else None
 
     async def poll(self) -> None:
         self._checked = {lifecycle for lifecycle in self._checked if not lifecycle.is_over}

@@ -15,6 +15,7 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_limits import GroupLimits
 from sglang_kevlar.core.group_messages import KillGroupMessage, LossKind
 from sglang_kevlar.core.group_source import GroupSource, Place, QueuedChannel
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_name import AT_START
@@ -303,7 +304,7 @@ class SiblingGroups(GroupSource):
         sibling.unavailable_since = math.inf
         sibling.limits = GroupLimits(*replica.limits)
         sibling.stored.blocks.clear()
-        events = self.table.begins(sibling, {}, now)
+        events = self.table.begins(sibling, InitInfo(), now)
         sibling.lifecycle.identify(name=AT_START, fingerprint=replica.weights_id)
         sibling.channel = SiblingChannel(sibling, sibling.lifecycle, self)
         self.act(events)

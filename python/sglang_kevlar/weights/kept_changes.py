@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from sglang_kevlar.core.group_messages import KEPT_CHANGES
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
@@ -29,8 +28,8 @@ class KeptChangesHooks(RequestHooks):
         self.by_group: dict[int, KeptChanges] = {}
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
-        if KEPT_CHANGES in ready.init_info:
-            self.by_group[channel.group] = msgspec.convert(ready.init_info[KEPT_CHANGES], KeptChanges)
+        if ready.init_info.kept_changes is not None:
+            self.by_group[channel.group] = msgspec.convert(ready.init_info.kept_changes, KeptChanges)
 
     def on_group_lost(self, group: int, epoch: int) -> None:
         self.by_group.pop(group, None)

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeAlias
 
 from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.init_info import InitInfo
 
 if TYPE_CHECKING:
     from sglang.srt.managers.schedule_batch import Req, ScheduleBatch
@@ -69,8 +70,8 @@ class SchedulerHooks:
         """The features among `self_checks` that stay off unless their check passes, or an operator enables them."""
         return ()
 
-    def add_init_info(self, info: dict[str, Any]) -> None:
-        """Add to what the rank reports when it is ready (keys in `core.group_messages`)."""
+    def add_init_info(self, info: InitInfo) -> None:
+        """Add to what the rank reports when it is ready."""
 
     # --- intake: in a loop iteration that has a message or pending work, or that follows a prefill or an idle one
 

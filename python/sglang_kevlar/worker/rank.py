@@ -17,17 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sglang_kevlar.config.kv_identity import kv_identity
 from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.config.weight_files import WeightFiles
-from sglang_kevlar.core.feature_switches import WEIGHT_DAEMONS
-from sglang_kevlar.core.group_messages import (
-    IS_PREFILL,
-    KV_ADDRESS,
-    KV_IDENTITY,
-    REDUCED_LAYOUT,
-    RESOLVED_FLAGS,
-    WEIGHTS_AT,
-    WEIGHTS_FROM,
-    WEIGHTS_NAME,
-)
+from sglang_kevlar.core.init_info import RESOLVED_FLAGS, InitInfo
 from sglang_kevlar.runtime import bootstrap
 from sglang_kevlar.runtime.bootstrap import GroupMember, Incarnation, name_group, run_member
 from sglang_kevlar.worker.interfaces import KVConnector, RankPlugin, StandbyUnavailableError
@@ -42,8 +32,6 @@ logger = logging.getLogger(__name__)
 
 #: How long the supervisor may take to end all ranks of a warm standby that cannot be prepared now.
 _STANDBY_EXIT_TIMEOUT_S = 10.0
-#: What a rank reports when it is ready, unless a feature says otherwise.
-_DEFAULT_INIT_INFO = {KV_ADDRESS: "", WEIGHTS_FROM: "files", WEIGHTS_AT: "", WEIGHTS_NAME: ""}
 
 
 class EpochFeatures(NamedTuple):
@@ -67,13 +55,15 @@ class _ReadyPipe:
 
     def _report(self, init_info: dict[str, Any]) -> None:
         plan = self._incarnation.plan
-        is_prefill = self._incarnation.group < plan.kevlar.prefill_groups
+        info = InitInfo.read(init_info)
+        info.is_prefill = self._incarnation.group < plan.kevlar.prefill_groups
+        info.weights_from = info.weights_from or "files"
         if plan.devices is not None and plan.is_reduced:
-            init_info = {**init_info, REDUCED_LAYOUT: [*plan.layout, plan.layout.ranks / plan.devices.layout.ranks]}
+            info.reduced_layout = (*plan.layout, plan.layout.ranks / plan.devices.layout.ranks)
         if plan.has_weight_daemons:
-            init_info = {**init_info, WEIGHT_DAEMONS: True}
-        identity = kv_identity() | {RESOLVED_FLAGS: plan.configuration and plan.configuration.tensor_format}
-        self._incarnation.send({**_DEFAULT_INIT_INFO, **init_info, IS_PREFILL: is_prefill, KV_IDENTITY: identity})
+            info.has_weight_daemons = True
+        info.kv_identity = kv_identity() | {RESOLVED_FLAGS: plan.configuration and plan.configuration.tensor_format}
+        self._incarnation.send(info.added_to(init_info))
 
 
 class Rank:

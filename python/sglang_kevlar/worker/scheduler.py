@@ -39,17 +39,7 @@ from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRecord, BatchSize
 from sglang_kevlar.core.causes import ErrorKind, facts_of, kind_of_error
 from sglang_kevlar.core.evidence import FailureFacts, Verdict
 from sglang_kevlar.core.feature_switches import Switch
-from sglang_kevlar.core.group_messages import (
-    BATCH_RULES,
-    GPU_NAME,
-    HARDWARE,
-    KV_REUSE_TOKENS,
-    QUEUE_RULES,
-    REQUEST_PLACES,
-    SWITCHES,
-    WEIGHTS_ID,
-    cache_info,
-)
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.prefill_time import Prefill, PrefillTime
 from sglang_kevlar.core.queue_rules import QUEUE_FLAG_NAMES, QueueRules
 from sglang_kevlar.core.resumability import non_resumable_reason
@@ -421,23 +411,26 @@ class KevlarScheduler(_Base):
         return ForcedOutputStreamer
 
     def get_init_info(self) -> dict[str, Any]:
-        info = {**super().get_init_info(), REQUEST_PLACES: self.max_running_requests, KV_REUSE_TOKENS: {}}
+        upstream_info = super().get_init_info()
+        info = InitInfo.read(upstream_info)
+        info.request_places = self.max_running_requests
+        info.kv_reuse_tokens = {}
+        info.queue_rules = self._queue_rules
         # The groups of a server agree in all other flags that matter to their speed.
         layout = {"tp_size": get_parallel().tp_size, "pp_size": get_parallel().pp_size}
-        gpu_name = torch.cuda.get_device_name() if self.device == "cuda" else ""
-        hardware = hardware_name(gpu_name or socket.gethostname(), layout)
-        info |= {QUEUE_RULES: [*self._queue_rules], HARDWARE: hardware, GPU_NAME: gpu_name}
-        info[WEIGHTS_ID] = loaded_weights_id.value
-        info |= cache_info(vars(self))
+        info.gpu_name = torch.cuda.get_device_name() if self.device == "cuda" else ""
+        info.hardware = hardware_name(info.gpu_name or socket.gethostname(), layout)
+        info.weights_id = loaded_weights_id.value
+        info.describe_caches(vars(self))
         if self._self_check is not None:
-            return info  # features report once, when it has ended
+            return info.added_to(upstream_info)  # features report once, when it has ended
         for feature in self._features:
             feature.add_init_info(info)
         if self._switches is not None:
-            info[SWITCHES] = msgspec.to_builtins(self._switches.switches)
+            info.switches = self._switches.switches
             if not contract.moved(BATCH_LIMIT):
-                info[BATCH_RULES] = msgspec.to_builtins(batch_rules(self))
-        return info
+                info.batch_rules = batch_rules(self)
+        return info.added_to(upstream_info)
 
     def when_ready(self, init_info: dict[str, Any], report: Callable[[dict[str, Any]], None]) -> None:
         """Call ``report`` now, or with a new init info when the self-check has ended."""

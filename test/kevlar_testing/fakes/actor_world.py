@@ -24,7 +24,7 @@ from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.group_lifecycle import KnownGroup
-from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, KV_SOURCE, REQUEST_PLACES
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted
 from sglang_kevlar.kv.messages import ShadowPlanReq
@@ -129,11 +129,11 @@ class World(ResponseSink):
         self, *groups: int, epoch: int = 1, capacity: int = 10_000, places: int = 0, worn_s: float = 0.0, **more: object
     ) -> None:
         for group in groups:
-            said: dict[str, object] = {"max_total_num_tokens": capacity, REQUEST_PLACES: places}
-            said[KV_REUSE_TOKENS] = {"kv-replication": capacity} if self.replicates else {}
+            said: dict[str, object] = {"max_total_num_tokens": capacity, "request_places": places}
+            said["kv_reuse_tokens"] = {"kv-replication": capacity} if self.replicates else {}
             if self.transfers:
-                said[KV_SOURCE] = "" if group else "host:1"
-            ready = GroupReady(begin(self.known[group], epoch), said | more, worn_s=worn_s)
+                said["kv_source"] = "" if group else "host:1"
+            ready = GroupReady(begin(self.known[group], epoch), InitInfo.read(said | more), worn_s=worn_s)
             ready.lifecycle.worn_until = self.loop.now + ready.worn_s
             self.actor.on_event(ready)
         await asyncio.sleep(0.5)

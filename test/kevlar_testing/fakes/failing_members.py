@@ -11,7 +11,6 @@ from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.batch_sizes import BatchRecord, BatchSize
 from sglang_kevlar.core.causes import InjectedError, OutdatedLaunchError, facts_of
 from sglang_kevlar.core.evidence import FailureFacts
-from sglang_kevlar.core.group_messages import SWITCHES
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 
 BATCH = BatchRecord(BatchSize(requests=9), BatchSize(100, 8))
@@ -29,7 +28,7 @@ def _raise(kind: str, text: str) -> FailureFacts:
 def write_heartbeat(member: Member) -> None:
     _heartbeats[member.epoch] = HeartbeatWriter(Paths(str(member.run_dir)).heartbeat(0, member.epoch, member.name))
     _heartbeats[member.epoch].batches(BATCH)
-    member.ready_fields[SWITCHES] = "some"
+    member.ready_fields["switches"] = {}
 
 
 def _await_order_to_fail(member: Member) -> None:

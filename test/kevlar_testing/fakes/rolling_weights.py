@@ -9,6 +9,7 @@ from kevlar_testing.fakes.actor_world import World
 from kevlar_testing.fakes.frontend_fakes import tokenized
 from kevlar_testing.fakes.lifecycles import begin
 from sglang_kevlar.core.in_flight import Call
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import GroupReady
 
 
@@ -54,7 +55,9 @@ class Control:
 
     async def restart_group(self, group: int, epoch: int) -> None:
         await asyncio.sleep(20)
-        self.world.actor.on_event(GroupReady(begin(self.world.known[group], epoch), {"max_total_num_tokens": 10_000}))
+        self.world.actor.on_event(
+            GroupReady(begin(self.world.known[group], epoch), InitInfo(max_total_num_tokens=10_000))
+        )
 
 
 def ask(w: World, rid: str, prompt: int = 3, call: Call | None = None) -> None:

@@ -20,6 +20,7 @@ from kevlar_testing.fakes.tokenizer_manager import manager_of
 from kevlar_testing.fakes.upstream_app import serving
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.group_source import Place
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.http_common.client_connection import ClientConnections
 from sglang_kevlar.server import fast_path_hooks
@@ -71,7 +72,7 @@ class ScriptedPod:
         manager.groups.open = lambda ready: FakeChannel(self, ready.lifecycle, Place("0"))
         manager.prepare_group = self._prepare_group
         tasks = [asyncio.create_task(each) for each in (manager.failover.run(), self._generate())]
-        manager.failover.on_event(GroupReady(begin(manager.groups.known(0)), {"max_total_num_tokens": 10**7}))
+        manager.failover.on_event(GroupReady(begin(manager.groups.known(0)), InitInfo(max_total_num_tokens=10**7)))
         await server.serve()
         for task in tasks:
             task.cancel()

@@ -29,8 +29,8 @@ from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
 from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.feature_switches import Switch
-from sglang_kevlar.core.group_messages import BATCH_RULES, HAD_CRASHED, HARDWARE, SWITCHES
 from sglang_kevlar.core.heartbeat import Observation
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import Event, GroupLost, GroupMembership
 from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.integrity.standing import DAY_S
@@ -151,10 +151,10 @@ class ControllersWorld(World):
         self._announce(group)
 
     def _announce(self, group: int) -> None:
-        info = {"max_total_num_tokens": 10**7, HARDWARE: "A10", HAD_CRASHED: group in self._had_crashed}
-        info[SWITCHES] = msgspec.to_builtins({BATCH_LIMIT: Switch("on")} | self.switches[group])
+        info = InitInfo(max_total_num_tokens=10**7, hardware="A10", had_crashed=group in self._had_crashed)
+        info.switches = {BATCH_LIMIT: Switch("on")} | self.switches[group]
         if not self.is_external:
-            info[BATCH_RULES] = msgspec.to_builtins(RULES)
+            info.batch_rules = RULES
         self._had_crashed.discard(group)
         self.report(self.table.begins(self.known[group], info, self.loop.now))
 

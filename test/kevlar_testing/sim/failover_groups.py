@@ -17,7 +17,7 @@ from kevlar_testing.fakes.frontend_fakes import (
 )
 from kevlar_testing.sim.failover_weights import Roll, Rolled
 from sglang_kevlar.core.causes import Suspicion
-from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS, REQUEST_PLACES, GroupReportMessage, ProcessRef
+from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import GroupSuspect, GroupTrusted
 from sglang_kevlar.core.queue_report import RankReport
@@ -130,8 +130,8 @@ class SimGroup:
         report = GroupReportMessage(
             group=self.id, epoch=self.epoch, phase=phase, supervisor=ProcessRef("supervisor", 1, 1), members=members,
             init_info={
-                "max_total_num_tokens": self.sim.capacity, REQUEST_PLACES: self.sim.places,
-                KV_REUSE_TOKENS: {"kv-replication": self.sim.capacity} if self.sim.replicates else {},
+                "max_total_num_tokens": self.sim.capacity, "request_places": self.sim.places,
+                "kv_reuse_tokens": {"kv-replication": self.sim.capacity} if self.sim.replicates else {},
             },
             cause="sim",
         )  # fmt: skip

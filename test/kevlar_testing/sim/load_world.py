@@ -19,7 +19,7 @@ from kevlar_testing.fakes.lifecycles import begin
 from kevlar_testing.sim.load_scheduler import PACE, PREEMPTION_THRESHOLD, PREFIX_TOKENS, Engine, Job, Scheduler
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.blame import Standing
-from sglang_kevlar.core.group_messages import HARDWARE, QUEUE_RULES, REQUEST_PLACES
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S
 from sglang_kevlar.core.rebalance import MIN_WAIT_S
@@ -68,8 +68,8 @@ class LoadWorld(World):
     def start(self, group: int, hardware: str = "A10") -> None:
         engine, rules = self.engines[group], [1, 0, None, PREEMPTION_THRESHOLD if self.preempts else None]
         info = {"max_total_num_tokens": engine.pool_tokens, "max_req_input_len": engine.context_tokens}
-        info |= {REQUEST_PLACES: engine.places, QUEUE_RULES: rules, HARDWARE: hardware}
-        self.actor.on_event(GroupReady(begin(self.known[group], self.known[group].epoch + 1), info))
+        info |= {"request_places": engine.places, "queue_rules": rules, "hardware": hardware}
+        self.actor.on_event(GroupReady(begin(self.known[group], self.known[group].epoch + 1), InitInfo.read(info)))
 
     def ask(self, tokens: int, prompt: int | list[int] = 100, priority: int = 0, limit: int | None = 0) -> str:
         """``limit``: the request's ``max_new_tokens``; by default the length of its response."""

@@ -16,7 +16,6 @@ from kevlar_testing.sim.controllers_replica import Job, Replica
 from kevlar_testing.sim.controllers_world import play_controllers
 from kevlar_testing.sim.weights_clients import Response, TracingWorld
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.group_messages import REQUEST_PLACES
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupLost, GroupReady
 from sglang_kevlar.core.weights_identity import Probe, WeightsIdentity
@@ -92,7 +91,7 @@ class RolloutWorld(TracingWorld):
     def report(self, events: list[Event]) -> None:
         for event in events:
             if isinstance(event, GroupReady):
-                event.init_info[REQUEST_PLACES] = PLACES
+                event.init_info.request_places = PLACES
                 self.workers[event.group].model = self.workers[event.group].at_launch
                 self._observe(event.group, begins_epoch=True)
             elif isinstance(event, GroupLost) and not event.is_on_purpose:

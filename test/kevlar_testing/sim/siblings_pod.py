@@ -20,7 +20,6 @@ from kevlar_testing.sim.controllers_world import ControllersWorld
 from kevlar_testing.sim.siblings_replica import PodReplica, is_lent, response_of
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.core.group_messages import REQUEST_PLACES
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import Event, GroupReady
@@ -166,7 +165,8 @@ class Pod(ControllersWorld):
         for event in events:
             if isinstance(event, GroupReady):
                 engine = self.fleet.engine
-                event.init_info.update({"max_total_num_tokens": engine.pool_tokens, REQUEST_PLACES: engine.places})
+                event.init_info.max_total_num_tokens = engine.pool_tokens
+                event.init_info.request_places = engine.places
         super().report(events)
 
     def feature_crashes(self, replica: Any) -> bool:

@@ -12,6 +12,7 @@ from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle, KnownGroup
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place, QueuedChannel
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import Event, GroupReady, GroupTable
 
 ARGS = KevlarArgs()
@@ -43,7 +44,7 @@ class SmallEngine(GroupSource):
         return {"name": f"small {group.id}"}
 
     def _begin(self, group: int) -> None:
-        self.act(self.table.begins(self.table.groups[group], {"max_total_num_tokens": 1000}, 0.0))
+        self.act(self.table.begins(self.table.groups[group], InitInfo(max_total_num_tokens=1000), 0.0))
 
     def crash(self, group: int) -> None:
         known = self.table.groups[group]

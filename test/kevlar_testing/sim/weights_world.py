@@ -20,7 +20,6 @@ from kevlar_testing.sim.weights_clients import Response, TracingWorld
 from kevlar_testing.sim.weights_frontend import Manager, io_struct, without_sglang_runtime
 from kevlar_testing.sim.weights_replica import WEIGHTS_FILE, Ranks, Weights, WeightsReplica, read_checkpoint
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.group_messages import WEIGHTS_ID
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady
 from sglang_kevlar.core.weight_labels import DEFAULT_LABEL
@@ -113,7 +112,7 @@ class WeightsWorld(TracingWorld):
     def report(self, events: list[Event]) -> None:
         for event in events:
             if isinstance(event, GroupReady):
-                event.init_info[WEIGHTS_ID] = self.ranks[event.group].first_fingerprint
+                event.init_info.weights_id = self.ranks[event.group].first_fingerprint
             elif isinstance(event, GroupLost):
                 self.note(f"group {event.group} is lost: {event.cause}")
                 self.ranks[event.group].is_alive = False

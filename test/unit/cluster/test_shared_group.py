@@ -25,7 +25,7 @@ from sglang_kevlar.cluster.protocol import AskMessage, AskWeightsMessage, GroupS
 from sglang_kevlar.cluster.source import GroupSessions
 from sglang_kevlar.config.configuration import Flags
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, LaunchPlan, Paths
-from sglang_kevlar.core.group_messages import WEIGHTS_NAME, KillGroupMessage
+from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import CannotSendError
 from sglang_kevlar.core.membership import GroupChanged, GroupLost, GroupReady, GroupSuspect
 from sglang_kevlar.core.queue_report import RankReport
@@ -335,7 +335,7 @@ def test_weight_update_marks_the_group_down_for_other_frontends_until_it_restart
 
 def test_only_the_primary_sees_a_group_with_preloaded_weights(play) -> None:
     async def script(w: World) -> None:
-        w.group.more_info = {WEIGHTS_NAME: PRELOADED}
+        w.group.more_info = {"weights_name": PRELOADED}
         w.group.become("ready", 2)
         await w.until(lambda: len(w.first.of(GroupReady)) == 2 and bool(w.second.of(GroupLost)), "the next epoch")
         w.group.more_info = {}

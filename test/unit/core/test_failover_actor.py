@@ -24,6 +24,7 @@ from kevlar_testing.fakes.frontend_fakes import (
 from kevlar_testing.fakes.lifecycles import begin
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.step_times import StepCounters
@@ -301,7 +302,7 @@ def test_held_request_is_refused_if_the_weights_change_before_it_resumes():
 def test_a_group_serves_only_once_it_is_connected_cleared_and_up_to_date():
     async def script(w: World) -> None:
         w.submit("a")
-        w.actor.on_event(GroupReady(begin(w.known[0], 1), {}))
+        w.actor.on_event(GroupReady(begin(w.known[0], 1), InitInfo()))
         await asyncio.sleep(0.15)
         assert isinstance(w.inputs[0][0], AbortReq) and w.inputs[0][0].abort_all
         assert w.requests(0) == [] and not w.actor.groups.router.groups
@@ -347,7 +348,7 @@ def test_frontend_survives_running_out_of_file_descriptors_for_a_channel(monkeyp
 
 def test_group_is_marked_up_to_date_while_it_waits_for_the_lock_to_serve():
     async def script(w: World) -> None:
-        w.actor.on_event(GroupReady(begin(w.known[0], 1), {}))
+        w.actor.on_event(GroupReady(begin(w.known[0], 1), InitInfo()))
         await w.actor.lock.acquire()  # for instance a long batch of another group
         w.actor.lock.release()
         await asyncio.sleep(0.15)

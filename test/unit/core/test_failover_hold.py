@@ -16,6 +16,7 @@ from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.dispatcher import ABORTS_PER_ITERATION
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.in_flight import Call
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import GroupReady, GroupTrusted
 from sglang_kevlar.server.outcome import RequestOutcome
 
@@ -192,7 +193,7 @@ def test_abort_all_reaches_groups_that_serve_and_the_hold_queue():
         w.actor.route()
         w.submit("b")
         assert "b" in w.actor.dispatcher.waiting
-        w.actor.on_event(GroupReady(begin(w.known[1], 1), {}))
+        w.actor.on_event(GroupReady(begin(w.known[1], 1), InitInfo()))
         await asyncio.sleep(0.05)
         w.actor.groups.channels[1].full = True  # not connected yet: nothing can be sent
         w.actor.abort(AbortReq(abort_all=True))

@@ -16,6 +16,7 @@ from sglang_kevlar.core.failure_detection import (
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage, ProcessRef
 from sglang_kevlar.core.heartbeat import CpuTime, Heartbeat, Observation, Phase
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import GroupLost, GroupMembership, GroupReady, GroupSuspect, GroupTable, GroupTrusted
 from sglang_kevlar.core.recovery import Recovery
 
@@ -34,14 +35,14 @@ def report(epoch: int, phase: str, group: int = 0, **fields) -> GroupReportMessa
 def ready_now(membership: GroupMembership, group: int, epoch: int) -> GroupReady:
     lifecycle = membership.groups[group].lifecycle
     assert lifecycle.epoch == epoch
-    return GroupReady(lifecycle, {})
+    return GroupReady(lifecycle, InitInfo())
 
 
 def ready(args: KevlarArgs = ARGS, now: float = 100.0) -> GroupMembership:
     membership = GroupMembership(args)
     membership.on_report(report(1, "starting"), now)
     events = membership.on_report(report(1, "ready", init_info={"max_total_num_tokens": 7}), now)
-    assert events == [GroupReady(membership.groups[0].lifecycle, {"max_total_num_tokens": 7})]
+    assert events == [GroupReady(membership.groups[0].lifecycle, InitInfo(max_total_num_tokens=7))]
     return membership
 
 
@@ -94,9 +95,9 @@ def test_ready_is_reported_once_per_epoch_and_roles_follow_the_flags():
 def test_group_has_one_epoch_at_a_time():
     table: GroupTable[KnownGroup] = GroupTable(ARGS)
     group = table.groups[0] = KnownGroup(0, "active", ARGS)
-    assert table.begins(group, {}, 100) == [GroupReady(group.lifecycle, {})]
+    assert table.begins(group, InitInfo(), 100) == [GroupReady(group.lifecycle, InitInfo())]
     first = group.lifecycle
-    lost, ready = table.begins(group, {}, 101)
+    lost, ready = table.begins(group, InitInfo(), 101)
     assert (
         (type(lost), lost.epoch, ready.lifecycle) == (GroupLost, 1, group.lifecycle)
         and first.is_over

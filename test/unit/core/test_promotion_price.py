@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 from kevlar_testing.fakes.actor_world import World, play
-from sglang_kevlar.core.group_messages import INHERITS_STORE, KV_REUSE_TOKENS, PROMOTION_TOKEN_S
 from sglang_kevlar.core.placement import Cause, Demand, prefill_tokens, prefill_work
 from sglang_kevlar.kv.replication.payoff import Speeds
 
@@ -15,9 +14,9 @@ from sglang_kevlar.kv.replication.payoff import Speeds
 @pytest.mark.parametrize(
     ("info", "tokens"),
     [
-        ({PROMOTION_TOKEN_S: Speeds(promotion_s=2e-5).expected_promotion_s(6000)}, 100),
-        ({PROMOTION_TOKEN_S: Speeds(promotion_s=6e-4).expected_promotion_s(6000)}, 1000),
-        ({PROMOTION_TOKEN_S: Speeds().expected_promotion_s(6000)}, 10),
+        ({"promotion_token_s": Speeds(promotion_s=2e-5).expected_promotion_s(6000)}, 100),
+        ({"promotion_token_s": Speeds(promotion_s=6e-4).expected_promotion_s(6000)}, 1000),
+        ({"promotion_token_s": Speeds().expected_promotion_s(6000)}, 10),
         ({}, 500),
     ],
     ids=["faster than a prefill", "slower, so the rank recomputes", "too little KV to be timed", "not reported"],
@@ -34,7 +33,7 @@ def test_stored_tokens_cost_the_time_of_their_promotion(info: dict[str, float], 
 
 def test_a_promotion_costs_no_more_for_each_token_of_a_long_context() -> None:
     async def script(world: World) -> None:
-        await world.ready(0, **{PROMOTION_TOKEN_S: 1e-5})
+        await world.ready(0, promotion_token_s=1e-5)
         load = world.actor.groups.router.load_of(0)
         assert prefill_work(Demand(Cause.FAILOVER, 100_000, kv_holder=0), load, 0) == pytest.approx(10_000)
 
@@ -50,7 +49,7 @@ def test_a_restarted_group_is_credited_with_its_store_only_if_it_has_kept_it(inh
         groups.router.started(1, demand, replicated_to=0)
         world.lose(0)
         await asyncio.sleep(1)
-        await world.ready(0, epoch=2, **{INHERITS_STORE: inherits, KV_REUSE_TOKENS: {"kv-replication": 20_000}})
+        await world.ready(0, epoch=2, inherits_store=inherits, kv_reuse_tokens={"kv-replication": 20_000})
         load = groups.router.load_of(0)
         assert load.stored.capacity_tokens == 20_000
         assert prefill_tokens(demand, load, 0) == (320 if inherits else 640)

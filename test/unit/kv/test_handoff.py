@@ -10,7 +10,7 @@ import pytest
 from kevlar_testing.fakes.actor_world import LENGTH, World, play
 from kevlar_testing.fakes.frontend_fakes import AbortReq
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.group_messages import KV_IDENTITY, KV_SOURCE, RESOLVED_FLAGS
+from sglang_kevlar.core.init_info import RESOLVED_FLAGS
 from sglang_kevlar.kv.disaggregation import handoff
 from sglang_kevlar.kv.disaggregation.handoff import (
     COPY_TIMEOUT_S,
@@ -204,7 +204,7 @@ def test_without_replication_a_request_is_handed_off_at_once() -> None:
 def test_groups_without_a_path_for_kv_do_both_prefill_and_decode(caplog: Any) -> None:
     async def script(world: World) -> None:
         world.replicates = False
-        await world.ready(0, **{KV_SOURCE: "host:1"})
+        await world.ready(0, kv_source="host:1")
         await world.ready(1)
         assert not world.actor.groups.router.roles and "--prefill-groups has no effect" in caplog.text
 
@@ -216,7 +216,7 @@ def test_kv_is_transferred_between_gpu_types_but_not_between_environments(differ
     async def script(world: World) -> None:
         world.transfers = True
         for group in (PREFILL, DECODE):
-            await world.ready(group, **{KV_IDENTITY: {differs_in: str(group)}})
+            await world.ready(group, kv_identity={differs_in: str(group)})
         assert world.actor.hook(PdRoles).kv_path(PREFILL, DECODE) == path
         assert bool(world.actor.groups.router.roles) == (path is not None)
 

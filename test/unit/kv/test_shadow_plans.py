@@ -12,8 +12,8 @@ import pytest
 from kevlar_testing.fakes.frontend_fakes import plan  # before sglang
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.borrowing import Borrowing
-from sglang_kevlar.core.group_messages import KV_IDENTITY
 from sglang_kevlar.core.group_source import Place
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.kv.replication.partners import partners
 from sglang_kevlar.kv.replication.plans import ReplicationHooks, ShadowPlans
 from sglang_kevlar.kv.replication.protocol import ShadowTarget
@@ -154,7 +154,7 @@ def test_groups_are_partners_only_with_an_equal_identity_and_differences_are_nam
     def connect(group: int, identity: dict[str, str]) -> None:
         groups.channels[group] = joined = channel(group, 1)
         joined.lifecycle.is_up_to_date, joined.lifecycle.is_cordoned = True, False
-        hooks.on_group_connected(joined, SimpleNamespace(init_info={KV_IDENTITY: identity}))
+        hooks.on_group_connected(joined, SimpleNamespace(init_info=InitInfo(kv_identity=identity)))
         hooks.on_groups_changed()
 
     for group, identity in enumerate([old, old, new]):

@@ -6,6 +6,7 @@ from dataclasses import asdict
 
 import pytest
 
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.outages import Outages
 
 STARTUP = {
@@ -16,11 +17,11 @@ STARTUP = {
 
 def test_outage_phases_add_up_to_the_time_since_the_loss() -> None:
     outages = Outages()
-    outages.ready(0, 5, 5, STARTUP)
+    outages.ready(0, 5, 5, InitInfo.read(STARTUP))
     assert outages.serves(0, 6) is None, "it was not lost before"
     outages.lost(0, 100)
     outages.lost(0, 104)  # a start that failed
-    outages.ready(0, 115, 10, STARTUP)
+    outages.ready(0, 115, 10, InitInfo.read(STARTUP))
     outage = outages.serves(0, 117)
     assert outage is outages.last[0] and outage is not None
     assert asdict(outage) == {
@@ -37,7 +38,7 @@ def test_outage_phases_add_up_to_the_time_since_the_loss() -> None:
 def test_startup_work_before_the_crash_is_not_part_of_the_outage(said: dict[str, object]) -> None:
     outages = Outages()
     outages.lost(1, 100)
-    outages.ready(1, 101, 30, said)  # a spare took over
+    outages.ready(1, 101, 30, InitInfo.read(said))  # a spare took over
     outage = outages.serves(1, 101.5)
     assert outage is not None and outage.waited_s == 0
     assert sum(parts := list(asdict(outage).values())[1:-2]) == outage.seconds == 1.5

@@ -17,6 +17,7 @@ from sglang_kevlar.cluster.gateway.local_group import LocalGroup
 from sglang_kevlar.config.plan import JoinArgs, KevlarArgs, Paths
 from sglang_kevlar.core.group_messages import GroupReportMessage, ProcessRef
 from sglang_kevlar.core.group_source import Place
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.runtime.monitor import channels
 from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
@@ -122,7 +123,7 @@ async def test_a_promoted_standby_is_connected(tmp_path) -> None:
     waiting = zmq.Context().socket(zmq.PULL)
     waiting.connect(paths.requests(0, 3))
     groups._watch(report(3, None))
-    channel = groups.open(GroupReady(lifecycle(epoch=3), {}))
+    channel = groups.open(GroupReady(lifecycle(epoch=3), InitInfo()))
     assert await channel.connected()
     channel.close()
     waiting.close()

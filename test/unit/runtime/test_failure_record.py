@@ -12,7 +12,6 @@ from kevlar_testing.fakes.supervised_group import Group
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
 from sglang_kevlar.core.feature_switches import Switch
-from sglang_kevlar.core.group_messages import HAD_CRASHED
 from sglang_kevlar.runtime.switch_files import SwitchFiles
 
 pytestmark = pytest.mark.gate
@@ -35,7 +34,7 @@ def fail_once(group: Group, behavior, *arguments: str) -> tuple[FailureFacts, st
     group.ready()
     (group.run_dir / "fail 1").touch()
     report = group.ready(after=1)
-    return SwitchFiles(group.paths, 0).read_facts(1), report.cause, report.init_info[HAD_CRASHED]
+    return SwitchFiles(group.paths, 0).read_facts(1), report.cause, report.init_info["had_crashed"]
 
 
 def test_an_exception_is_recorded_with_its_place_and_its_batch(group: Group) -> None:

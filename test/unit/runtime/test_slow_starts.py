@@ -12,7 +12,7 @@ import pytest
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.admission import HoldQueue
-from sglang_kevlar.core.group_messages import START_S
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.runtime.supervisor.start_progress import StartProgress
 from sglang_kevlar.server.first_start import StartHooks
 
@@ -46,6 +46,6 @@ def test_a_compiler_and_a_download_progress_and_a_spinning_rank_does_not(tmp_pat
 )
 def test_the_hold_time_follows_the_measured_start_unless_it_is_given(start_s, is_given, hold_s):
     hold, plan = HoldQueue(KevlarArgs()), SimpleNamespace(kevlar=KevlarArgs(), measures_hold_timeout=not is_given)
-    StartHooks(plan, hold).on_group_connected(None, SimpleNamespace(init_info={START_S: start_s}))
+    StartHooks(plan, hold).on_group_connected(None, SimpleNamespace(init_info=InitInfo(start_s=start_s)))
     hold.hold("a", 0.0, redirected=True)
     assert not hold.expired(hold_s - 1) and hold.expired(hold_s)

@@ -11,6 +11,7 @@ from sglang_kevlar.cluster.sessions.table import JoinedGroup
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.groups import WorkerGroups
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.http_common.group_admin import GroupAdmin
 from sglang_kevlar.server.saved_drains import SavedDrains
@@ -31,7 +32,7 @@ class Frontend:
 
     def join(self, group: int, name: str) -> KnownGroup:
         known = self.known[group] = JoinedGroup(group, name, ARGS)
-        self.saved.on_group_connected(None, GroupReady(known.lifecycle, {}))
+        self.saved.on_group_connected(None, GroupReady(known.lifecycle, InitInfo()))
         return known
 
 

@@ -11,6 +11,7 @@ import pytest
 from kevlar_testing.fakes.frontend_fakes import plan
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.outages import SLOW_LOAD_S, Outages
 
 torchvision_shim.install()
@@ -111,5 +112,5 @@ def test_only_the_summary_of_a_slow_load_has_the_advice(load_s: float) -> None:
     outages = Outages()
     outages.slow_load_advice = support.ADVICE
     outages.lost(0, 0.0)
-    outages.ready(0, 99.0, 99.0, {"startup_time": {"load_weight": load_s}})
+    outages.ready(0, 99.0, 99.0, InitInfo(startup_time={"load_weight": load_s}))
     assert str(outages.serves(0, 99.0)).endswith(support.ADVICE) is (load_s == SLOW_LOAD_S)

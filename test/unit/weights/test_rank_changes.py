@@ -12,7 +12,7 @@ torchvision_shim.install()
 
 from sglang.srt.managers.io_struct import ReleaseMemoryOccupationReqInput, UpdateWeightFromDiskReqInput  # noqa: E402
 
-from sglang_kevlar.core.group_messages import WEIGHTS_NAME  # noqa: E402
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.weights_name import UNNAMED  # noqa: E402
 from sglang_kevlar.kv.messages import ShadowPlanReq  # noqa: E402
 from sglang_kevlar.weights.rank.changes import RankChanges  # noqa: E402
@@ -48,7 +48,9 @@ def test_weights_have_the_name_that_follows_their_last_update_unless_that_has_fa
             changes.on_update_failed()
         else:
             changes.observe([event])
-    assert changes.report([]).get(WEIGHTS_NAME) == expected
+    info = InitInfo()
+    changes.report(info, [])
+    assert (info.weights_name or None) == expected
 
 
 @pytest.mark.parametrize("message", [UPDATE, ReleaseMemoryOccupationReqInput()])

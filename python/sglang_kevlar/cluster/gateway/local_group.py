@@ -17,7 +17,7 @@ from sglang_kevlar.cluster.protocol import GroupState
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.evidence import FailureFacts
-from sglang_kevlar.core.group_messages import KV_SOURCE, GroupPhase, LossKind
+from sglang_kevlar.core.group_messages import GroupPhase, LossKind
 from sglang_kevlar.core.group_source import ChannelFullError
 from sglang_kevlar.core.membership import Event, GroupLost, GroupReady, HangReported
 from sglang_kevlar.kv.replication.status import ShadowReader
@@ -83,7 +83,7 @@ class LocalGroup:
     @property
     def kv_source(self) -> str:
         """The address at which SGLang's KV transfer serves this group's KV; empty if the group sends none."""
-        return "" if self._ready is None else str(self._ready.init_info.get(KV_SOURCE) or "")
+        return "" if self._ready is None else self._ready.init_info.kv_source or ""
 
     def state(self) -> GroupState:
         known = self._monitor.table.groups[GROUP]
@@ -97,7 +97,7 @@ class LocalGroup:
         return GroupState(
             epoch=lifecycle.epoch,
             phase=phase,
-            init_info=ready.init_info if ready else None,
+            init_info=ready.sent_init_info if ready else None,
             cause="" if ready else lifecycle.cause,
             kind=self._kind if phase == "down" else None,
             failure=self._facts if phase == "down" else None,

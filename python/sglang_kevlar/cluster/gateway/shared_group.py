@@ -37,7 +37,7 @@ from sglang_kevlar.config.load_records import LoadRecords
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import Suspicion, Symptom
-from sglang_kevlar.core.group_messages import KEPT_CHANGES, WEIGHTS_NAME
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.weights_name import PRELOADED
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
 from sglang_kevlar.observability.rare_log import RareLog
@@ -352,8 +352,8 @@ class SharedGroup:
 
 
 def _starts_with_changes(state: GroupState) -> bool:
-    info = state.init_info or {}
-    return info.get(WEIGHTS_NAME) == PRELOADED or KEPT_CHANGES in info
+    info = InitInfo.read(state.init_info)
+    return info.weights_name == PRELOADED or info.kept_changes is not None
 
 
 def _without_load(state: GroupState) -> GroupState:

@@ -15,6 +15,7 @@ from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_messages import LossKind
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady, GroupTable
 from sglang_kevlar.core.settings import FailoverSettings
 
@@ -141,7 +142,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
             if state.phase == "ready":
                 ready = GroupReady(
                     g.lifecycle,
-                    state.init_info or {},
+                    InitInfo.read(state.init_info),
                     state.shadow_endpoints,
                     recovery=state.recovery,
                     worn_s=state.worn_s,

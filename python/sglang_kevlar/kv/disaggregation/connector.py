@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from sglang_kevlar.config.plan import LaunchPlan
-from sglang_kevlar.core.group_messages import KV_ADDRESS, KV_SOURCE
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.kv.messages import TransferKvReq
 from sglang_kevlar.kv.replication.links import LOOPBACK
 from sglang_kevlar.runtime.supervisor.commands import meeting_port
@@ -33,7 +33,7 @@ class DisaggregationConnector(KVConnector):
         self._plan, self._group = plan, group
 
     def handlers(self) -> Mapping[type, Handler]:
-        # The frontend sends this message only to a group that has reported `KV_SOURCE`.
+        # The frontend sends this message only to a group that has reported `InitInfo.kv_source`.
         return {TransferKvReq: lambda order: self._transfers.add(order)}
 
     def start(self, scheduler: Scheduler) -> bool:
@@ -47,8 +47,9 @@ class DisaggregationConnector(KVConnector):
         self._scheduler, self._transfers = scheduler, transfers
         return True
 
-    def add_init_info(self, info: dict[str, Any]) -> None:
-        info |= {KV_SOURCE: self._transfers.address, KV_ADDRESS: self._plan.kevlar.advertise or ""}
+    def add_init_info(self, info: InitInfo) -> None:
+        info.kv_source = self._transfers.address
+        info.kv_address = self._plan.kevlar.advertise or ""
 
     def after_messages(self) -> None:
         if self._transfers:

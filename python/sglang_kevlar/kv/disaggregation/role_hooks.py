@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Mapping
-from typing import Any
 
 from sglang_kevlar.config.addresses import is_loopback
 from sglang_kevlar.core.group_load import PdRole
-from sglang_kevlar.core.group_messages import KV_ADDRESS, KV_IDENTITY, KV_REUSE_TOKENS, KV_SOURCE, RESOLVED_FLAGS
 from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.init_info import RESOLVED_FLAGS, InitInfo
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.kv.disaggregation.roles import roles_of, without_unreached
@@ -79,20 +77,20 @@ class PdRoles(RequestHooks):
         self.on_groups_changed()
 
 
-def _kv_end(channel: Channel, info: Mapping[str, Any]) -> KvEnd:
+def _kv_end(channel: Channel, info: InitInfo) -> KvEnd:
     """``info``: what the group's first rank reported when it became ready.
 
     A remote group without replication has no endpoints, and so never becomes a partner.
     """
-    transfers, address = KV_SOURCE in info, str(info.get(KV_ADDRESS) or "")
+    address = info.kv_address
     # SGLang's transfer works between GPU types, for which it resolves the flags differently.
-    environment = {name: value for name, value in info.get(KV_IDENTITY, {}).items() if name != RESOLVED_FLAGS}
+    environment = {name: value for name, value in (info.kv_identity or {}).items() if name != RESOLVED_FLAGS}
     return KvEnd(
         launch=channel.place.name if channel.remote else "",
         version=channel.place.version,
         environment=environment,
-        replicates=channel.remote or "kv-replication" in info.get(KV_REUSE_TOKENS, ()),
-        source=str(info.get(KV_SOURCE) or ""),
-        takes=transfers and not info[KV_SOURCE],
+        replicates=channel.remote or "kv-replication" in (info.kv_reuse_tokens or ()),
+        source=info.kv_source or "",
+        takes=info.kv_source == "",
         reached_from="nowhere" if not address else "host" if is_loopback(address) else "network",
     )

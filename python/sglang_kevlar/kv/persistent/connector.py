@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from sglang.srt.runtime_context import get_parallel
 
-from sglang_kevlar.core.group_messages import KV_REUSE_TOKENS
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.kv.persistent.pool import PersistentPool
 from sglang_kevlar.kv.persistent.self_check import check_restore
@@ -64,8 +64,8 @@ class PersistentKVConnector(KVConnector):
     def self_checks(self) -> Mapping[str, Check]:
         return {"persistent-kv": partial(check_restore, self._scheduler, self._pool)}
 
-    def add_init_info(self, info: dict[str, Any]) -> None:
-        info[KV_REUSE_TOKENS]["persistent-kv"] = int(self._pool.allocator.size) * get_parallel().attn_dp_size
+    def add_init_info(self, info: InitInfo) -> None:
+        info.add_kv_reuse("persistent-kv", int(self._pool.allocator.size) * get_parallel().attn_dp_size)
 
     def _on_plan(self, plan: ShadowPlanReq) -> None:
         if self.pool is not None:

@@ -11,7 +11,6 @@ from dataclasses import replace
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.connected_groups import ConnectedGroups
-from sglang_kevlar.core.group_messages import KV_IDENTITY
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
@@ -44,7 +43,7 @@ class ShadowPlans:
         self._sent: dict[tuple[int, int], object] = {}
         #: each group's replication target in the latest plan
         self.targets: dict[int, int] = {}
-        #: of each connected group that has reported one: its `KV_IDENTITY`
+        #: of each connected group that has reported one: its `InitInfo.kv_identity`
         self.identities: dict[int, Mapping[str, str]] = {}
         #: whether the groups are being flushed
         self.flushing = False
@@ -174,7 +173,7 @@ class ReplicationHooks(RequestHooks):
 
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
         identities = self._plans.identities
-        if not isinstance(identity := ready.init_info.get(KV_IDENTITY), dict):
+        if (identity := ready.init_info.kv_identity) is None:
             return  # an external worker
         is_new = identity not in identities.values()
         identities[channel.group] = identity

@@ -20,7 +20,7 @@ from sglang_kevlar.core.causes import Suspicion
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import REMOVED, KnownGroup
 from sglang_kevlar.core.group_limits import UNLIMITED
-from sglang_kevlar.core.group_messages import QUEUE_RULES, REQUEST_PLACES, cache_info
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import Event, GroupTable
 from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.router.workers.http import WorkerHttp
@@ -165,9 +165,12 @@ class ExternalWorkerTable(GroupTable[ExternalWorker]):
         g.unreachable_since, g.unfit, g.needs_token_check = None, "", False
         g.needs_model_check = False
         rules = QueueRules.from_flags(facts.info, facts.ranks)
-        info: dict[str, object] = {} if facts.limits == UNLIMITED else facts.limits._asdict()
-        info |= {"max_total_num_tokens": facts.capacity, REQUEST_PLACES: facts.places, QUEUE_RULES: [*rules]}
-        return self.begins(g, info | cache_info(facts.info), now)
+        info = InitInfo(max_total_num_tokens=facts.capacity, request_places=facts.places, queue_rules=rules)
+        if facts.limits != UNLIMITED:
+            info.max_req_input_len = facts.limits.max_req_input_len
+            info.max_req_len = facts.limits.max_req_len
+        info.describe_caches(facts.info)
+        return self.begins(g, info, now)
 
     def observe_weights(self, g: ExternalWorker, seen: Sighting, begins_epoch: bool) -> None:
         if (left := g.weights.observe(seen, begins_epoch)) is not None:

@@ -10,7 +10,7 @@ import msgspec
 import zmq
 
 from sglang_kevlar.config.plan import LaunchPlan, Paths
-from sglang_kevlar.core.group_messages import IS_PREFILL, GroupReportMessage, KillGroupMessage
+from sglang_kevlar.core.group_messages import GroupReportMessage, KillGroupMessage
 from sglang_kevlar.core.group_source import Place
 from sglang_kevlar.core.membership import Event, Group, GroupReady
 from sglang_kevlar.runtime.monitor.channels import EpochSockets, GroupChannel
@@ -72,7 +72,7 @@ class LocalGroups(GroupMonitor):
             str(lifecycle.group),
             host=self._host,
             standby=lifecycle.known.role == "standby",
-            is_prefill=bool(ready.init_info.get(IS_PREFILL)),
+            is_prefill=ready.init_info.is_prefill,
             version=__version__,
             endpoints=tuple(ready.shadow_endpoints),
         )

@@ -33,18 +33,13 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import with_culprit, with_last_words
 from sglang_kevlar.core.evidence import FailureFacts, Site
 from sglang_kevlar.core.group_messages import (
-    HAD_CRASHED,
     REPORT_INTERVAL_S,
-    SHADOW_ENDPOINT,
-    START_S,
-    SWITCHES,
-    WEIGHTS_AT,
-    WEIGHTS_FROM,
     GroupReportMessage,
     KillGroupMessage,
     ProcessRef,
     StalledMessage,
 )
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.recovery import Obstacle, Obstacles
 from sglang_kevlar.runtime.monitor.failure_watch import FailureWatch
 from sglang_kevlar.runtime.processes.linux import adopt_orphans, identify
@@ -562,26 +557,27 @@ class Supervisor(EpochController[Member]):
 
     def _shadow_endpoints(self) -> list[str]:
         """The KV replication endpoint of each rank, in rank order. Empty if no rank has one."""
-        values = [each.get(SHADOW_ENDPOINT) for each in self._rank_infos()]
-        return [str(endpoint or "") for endpoint in values] if any(values) else []
+        values = [each.shadow_endpoint for each in self._rank_infos()]
+        return [endpoint or "" for endpoint in values] if any(values) else []
 
     def _init_info(self) -> dict[str, object] | None:
         """The first rank's ready message, plus where all ranks loaded their weights from and where they offer them."""
         first = self.members.get("rank0")
         if first is None or first.init_info is None:
             return None
-        origins = dict.fromkeys(str(each.get(WEIGHTS_FROM, "")) for each in self._rank_infos())
-        offers = [str(each.get(WEIGHTS_AT, "")) for each in self._rank_infos()]
-        info = {**first.init_info, WEIGHTS_FROM: ", ".join(filter(None, origins)), WEIGHTS_AT: offers}
-        if SWITCHES in info:  # they may have changed since, and a new frontend has to know
-            info |= {SWITCHES: self._switches.read() or info[SWITCHES], HAD_CRASHED: self._had_crashed}
-            info[START_S] = self._slowest_start_s
-        return info
+        info, ranks = InitInfo.read(first.init_info), self._rank_infos()
+        info.weights_from = ", ".join(dict.fromkeys(each.weights_from for each in ranks if each.weights_from))
+        info.weights_at = [str(each.weights_at) for each in ranks]
+        if info.switches is not None:  # they may have changed since, and a new frontend has to know
+            info.switches = self._switches.read() or info.switches
+            info.had_crashed = self._had_crashed
+            info.start_s = self._slowest_start_s
+        return info.added_to(first.init_info)
 
-    def _rank_infos(self) -> list[dict[str, object]]:
+    def _rank_infos(self) -> list[InitInfo]:
         """The ready message of each rank on this host, in rank order."""
         members = [self.members.get(f"rank{rank}") for rank in self._plan.ranks]
-        return [member.init_info or {} for member in members if member is not None]
+        return [InitInfo.read(member.init_info) for member in members if member is not None]
 
     def _catch_signals(self) -> socket.socket:
         ours, theirs = socket.socketpair()

@@ -11,7 +11,7 @@ from sglang.srt.managers.io_struct import (
     UpdateWeightVersionReqInput,
 )
 
-from sglang_kevlar.core.group_messages import KEPT_CHANGES, WEIGHTS_NAME
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.weights_name import UNNAMED, WeightsName
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.weights.kept_changes import KeptChanges
@@ -71,11 +71,12 @@ class RankChanges:
         self._name = UNNAMED
         self._has_failed = True
 
-    def report(self, process_groups: list[str]) -> dict[str, Any]:
-        """The entries of the init info after a reset. Empty if the rank is as a new one would be."""
+    def report(self, info: InitInfo, process_groups: list[str]) -> None:
+        """After a reset, add to ``info`` how the rank differs from a new one."""
         kept = KeptChanges(has_version=self._has_version, process_groups=process_groups)
         if self.adapters is not None:
             kept = msgspec.structs.replace(kept, adapters=self.adapters.added, unloaded=self.adapters.removed)
         if self._name is not None:
-            return {KEPT_CHANGES: msgspec.to_builtins(kept), WEIGHTS_NAME: self._name}
-        return {} if kept == KeptChanges() else {KEPT_CHANGES: msgspec.to_builtins(kept)}
+            info.weights_name = self._name
+        if self._name is not None or kept != KeptChanges():
+            info.kept_changes = msgspec.to_builtins(kept)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
-from sglang_kevlar.core.group_messages import WEIGHTS_AT, WEIGHTS_FROM, WEIGHTS_NAME
+from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.kv.messages import ShadowPlanReq
 from sglang_kevlar.runtime.bootstrap import Incarnation
 from sglang_kevlar.upstream import contract
@@ -73,14 +73,16 @@ class WeightsPlugin(RankPlugin):
     def reported_after_reset(self) -> tuple[type, ...]:
         return REPORTED_CHANGES if self._changes.adapters is None else (*REPORTED_CHANGES, *ADAPTER_CHANGES)
 
-    def add_init_info(self, info: dict[str, Any]) -> None:
+    def add_init_info(self, info: InitInfo) -> None:
         loader = self._loader
-        info |= {WEIGHTS_FROM: loader.origin(), WEIGHTS_AT: loader.endpoint, WEIGHTS_NAME: loader.weights_name}
+        info.weights_from = loader.origin()
+        info.weights_at = loader.endpoint
+        info.weights_name = loader.weights_name
         if self._scheduler.is_reused:
-            info |= self._changes.report([*self._scheduler.tp_worker.model_runner.weight_updater._model_update_group])
+            self._changes.report(info, [*self._scheduler.tp_worker.model_runner.weight_updater._model_update_group])
         if waited_s := loader.take_daemon_wait_s():
-            timings = info.get("startup_time") or {}
-            info["startup_time"] = {**timings, "load_weight": timings.get("load_weight", 0.0) + waited_s}
+            timings = info.startup_time or {}
+            info.startup_time = {**timings, "load_weight": timings.get("load_weight", 0.0) + waited_s}
 
     def before_messages(self, messages: list[Any]) -> None:
         self._loader.preload.before(messages)
