@@ -20,11 +20,12 @@ from kevlar_testing.fakes.asgi_exchange import Exchange
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.queue_rules import QueueRules
 from sglang_kevlar.core.request_slots import RequestSlots
-from sglang_kevlar.http_common.limits import Limits, install
+from sglang_kevlar.http_common.limits import Limits
 from sglang_kevlar.http_common.probe_paths import ProbePaths
 from sglang_kevlar.http_common.request_ids import RequestIds
 from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.server.app_limits import install
 
 
 class Counted(NoMetrics):

@@ -12,7 +12,7 @@ torchvision_shim.install()
 
 from sglang.srt.managers.io_struct import ReleaseMemoryOccupationReqInput, UpdateWeightFromDiskReqInput  # noqa: E402
 
-from sglang_kevlar.core.init_info import InitInfo
+from sglang_kevlar.core.init_info import InitInfo  # noqa: E402
 from sglang_kevlar.core.weights_name import UNNAMED  # noqa: E402
 from sglang_kevlar.kv.messages import ShadowPlanReq  # noqa: E402
 from sglang_kevlar.weights.rank.changes import RankChanges  # noqa: E402
