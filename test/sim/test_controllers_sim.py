@@ -23,7 +23,7 @@ from kevlar_testing.sim.controllers_world import (
 )
 from kevlar_testing.sim.seeds import assert_bug_is_detected, simulate_from_run_seed
 from sglang_kevlar.core import slow_groups
-from sglang_kevlar.core.blame import Judge
+from sglang_kevlar.core.blame import PoisonDetector
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.integrity import known_answer, standing, traffic, wrong_answers
 from sglang_kevlar.integrity.kv_audit import Verdict
@@ -123,9 +123,13 @@ ABORTS = partial(bad_request, poison=Poison("aborts", 30), bound=4)
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "episode", "noticed"),
     [
-        pytest.param(Judge._streak, "__defaults__", (0,), ABORTS, "has cost", id="a token clears a suspect"),
-        pytest.param(Judge, "_find_common_cause", lambda *_: None, outage_episode, "used up", id="no common cause"),
-        pytest.param(Judge, "is_unexplained", lambda *_: True, poison_episode, "switched off", id="hasty safe mode"),
+        pytest.param(PoisonDetector._streak, "__defaults__", (0,), ABORTS, "has cost", id="a token clears a suspect"),
+        pytest.param(
+            PoisonDetector, "_find_common_cause", lambda *_: None, outage_episode, "used up", id="no common cause"
+        ),
+        pytest.param(
+            PoisonDetector, "is_unexplained", lambda *_: True, poison_episode, "switched off", id="hasty safe mode"
+        ),
         pytest.param(slow_groups, "_leavers", list, expensive_episode, "apart", id="all streams leave"),
         pytest.param(SavedDrains, "restore", lambda _: None, corruption_episode, "known to be", id="lost drain"),
         pytest.param(

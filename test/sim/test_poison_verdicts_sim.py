@@ -15,7 +15,7 @@ from kevlar_testing.sim.faulty_pods import break_pod, repair_pod
 from kevlar_testing.sim.siblings_fleet import NO_RETRIES, REACTION_S, SMG, ClientRequest, Fleet, play_fleet
 from kevlar_testing.sim.siblings_pod import Pod
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import BlameVerdict
 from sglang_kevlar.core.feature_switches import SAFE_MODE_CRASHES
 from sglang_kevlar.core.heartbeat import Observation, Phase
 from sglang_kevlar.core.proof import MAX_SECOND_OPINION_WAIT_S
@@ -59,13 +59,13 @@ async def ask(fleet: Fleet, pod: Pod, prompt_tokens: int = PROMPT_TOKENS, is_str
     return await end_of(fleet, request)
 
 
-def verdicts(pod: Pod) -> list[Verdict]:
-    incidents = pod.actor.dispatcher.judge._incidents.values()
+def verdicts(pod: Pod) -> list[BlameVerdict]:
+    incidents = pod.actor.dispatcher.detector._incidents.values()
     return [incident.verdict for incident in incidents if incident.group == 0]
 
 
-def has_convicted(pod: Pod) -> bool:
-    return pod.actor.dispatcher.judge.convicted._has_entries()
+def has_refused_poison(pod: Pod) -> bool:
+    return pod.actor.dispatcher.detector.refused._has_entries()
 
 
 def fill(pod: Pod, seconds: float) -> None:
@@ -86,7 +86,7 @@ def test_another_pod_serves_what_a_pod_fails_on_every_time(fault: Poison, has_si
         break_pod(faulty, fault)
         ended = await asyncio.gather(*(ask(fleet, faulty) for _ in range(requests)))
         assert [request.error for request in ended] == [""] * requests
-        assert not any(map(has_convicted, pods))
+        assert not any(map(has_refused_poison, pods))
 
     play_fleet(scenario, has_siblings=has_siblings)
 
@@ -99,7 +99,9 @@ def test_without_siblings_the_failure_of_a_canary_gives_503_after_two_crashes(fa
         faulty, *_ = await start(fleet)
         break_pod(faulty, fault)
         assert (await ask(fleet, faulty)).error == "no_group"
-        assert verdicts(faulty)[0] is Verdict.REPLICA and faulty.harm.total() == (2 if fault.from_length is None else 4)
+        assert verdicts(faulty)[0] is BlameVerdict.REPLICA and faulty.harm.total() == (
+            2 if fault.from_length is None else 4
+        )
         repair_pod(faulty)
         assert (await ask(fleet, faulty)).error == ""
 
@@ -115,7 +117,7 @@ def test_a_stream_that_has_begun_outlives_the_first_failure_of_a_canary() -> Non
         await asyncio.sleep(1)
         break_pod(faulty, FAULTS["aborts in prefill"])
         faulty.kill_rank()
-        await fleet.until(lambda: Verdict.REPLICA in verdicts(faulty), "the canary fails")
+        await fleet.until(lambda: BlameVerdict.REPLICA in verdicts(faulty), "the canary fails")
         repair_pod(faulty)
         assert (await end_of(fleet, stream)).error == ""
 
@@ -160,7 +162,7 @@ def test_a_suspect_waits_for_a_sibling_and_its_success_counts_against_the_replic
         request = await ask(fleet, faulty, is_stream=True)
         assert (request.error, request.loans) == ("", 1)
         await asyncio.sleep(REACTION_S)
-        assert verdicts(faulty)[-1] is Verdict.REPLICA and not has_convicted(faulty)
+        assert verdicts(faulty)[-1] is BlameVerdict.REPLICA and not has_refused_poison(faulty)
 
     play_fleet(scenario, router=NO_RETRIES)
 
@@ -186,7 +188,7 @@ def test_a_borrower_checks_what_a_faulty_lender_says(fault: Poison) -> None:
         fleet.send(request := fleet.new_request(50, PROMPT_TOKENS), borrower)
         await end_of(fleet, request)
         assert (request.error, request.victims) == ("", [lender])
-        assert not has_convicted(borrower) and not has_convicted(lender)
+        assert not has_refused_poison(borrower) and not has_refused_poison(lender)
 
     play_fleet(scenario, router=NO_RETRIES)
 

@@ -50,7 +50,7 @@ SCENARIOS = {
     scenarios.faulty_pods: (4, 1, SMG),
 }
 #: How much longer than without siblings a lender's clients may wait. Loans do not yield to them at once.
-LENDERS_DELAY_S = lender.YIELD_AFTER_S + 1
+LENDERS_DELAY_S = lender.RETURN_LOANS_AFTER_S + 1
 each_scenario = pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 
 
@@ -130,7 +130,7 @@ def ignoring_cancels(self: Lender, client: Any, message: Any, real: Any = Lender
 
 async def yielding_at_once(self: Lender, real: Any = Lender.poll) -> None:
     await real(self)
-    for request in self._yielding:
+    for request in self._returning:
         self.hand_back(request)
 
 
@@ -139,7 +139,7 @@ def counting_all(journal: Journal, group: int, epoch: int, counted: bool, real: 
 
 
 def only_own_suspects(self: _GiveBack, request: Any) -> bool:
-    return stays_as_suspect(self._dispatcher.judge.standing(request))
+    return stays_as_suspect(self._dispatcher.detector.standing(request))
 
 
 LOAD, GOES_ON = "load crashes one pod after the other", "has gone on after it took a lender down"
@@ -160,12 +160,12 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     "streams first": (rules.long_stream_waits_for_kv, (Lender, "_streams_wait", returning(False)), "a stream waits"),
     "loans go home": (
         rules.long_loans_fill_a_lender,
-        (Lender, "_lacks_home", returning(True)),
+        (Lender, "_lacks_own_replica", returning(True)),
         "beside an idle borrower",
     ),
     "not to a faulty replica": (
         rules.loan_has_crashed_its_faulty_replica,
-        (Borrower, "_may_go_home", returning(True)),
+        (Borrower, "_may_return", returning(True)),
         "the replica that fails on it",
     ),
     "loans yield places": (rules.lender_needs_what_it_has_lent, NO_SHORTAGE, "waits for loans"),
@@ -178,7 +178,7 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     ),
     "only the needed loans yield": (
         rules.lender_needs_what_it_has_lent,
-        (Lender, "_lacks_home", returning(False)),
+        (Lender, "_lacks_own_replica", returning(False)),
         "more loans yield",
     ),
     "a loan yields after an output": (
@@ -232,10 +232,10 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     ),
     "half the decode step with own arrivals": (
         rules.own_requests_come_on_top_of_the_loans,
-        (Lender, "_make_place_on", returning(None)),
+        (Lender, "_return_loan_for_arrival", returning(None)),
         LOAD,
     ),
-    "a trial is at home": (rules.suspect_needs_a_trial, (Borrower, "stays_home", Borrower.is_suspect), "is lent"),
+    "a trial is at home": (rules.suspect_needs_a_trial, (Borrower, "is_unlendable", Borrower.is_suspect), "is lent"),
     "no loan during a trial": (rules.lender_tries_a_suspect, (SuspectTrials, "is_trying", False), "a trial takes"),
     "one lender at most": (POISON, (Borrower, "_suspected_of", returning([])), GOES_ON),
     "not given back": (POISON, (_GiveBack, "_is_suspect", only_own_suspects), GOES_ON),

@@ -24,7 +24,7 @@ from kevlar_testing.sim.slow_restarts import (
 from kevlar_testing.sim.week import simulate_week
 from sglang_kevlar.core import batch_limits, batch_sizes, clock
 from sglang_kevlar.core.batch_limits import BatchLimits
-from sglang_kevlar.core.blame import Judge
+from sglang_kevlar.core.blame import PoisonDetector
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.journal import Journal
@@ -80,18 +80,32 @@ def nothing(*_: object) -> None:
 
 
 def ignoring(**fields: object):
-    """`Judge.on_loss` without some of the facts."""
-    on_loss = Judge.on_loss
-    return lambda judge, loss, *more: on_loss(judge, replace(loss, facts=replace(loss.facts, **fields)), *more)
+    """`PoisonDetector.on_loss` without some of the facts."""
+    on_loss = PoisonDetector.on_loss
+    return lambda detector, loss, *more: on_loss(detector, replace(loss, facts=replace(loss.facts, **fields)), *more)
 
 
 REFUSED = "innocent requests are refused"
 LOAD = partial(load_episode, fault=LOAD_FAULTS[1])
 RETURNING_LOAD = partial(LOAD, returns=True)
 BUGS = {
-    "a kill is evidence": (Judge, "on_loss", ignoring(is_from_outside=False), kills_episode, 1, "limit|refused"),
-    "all crashes are alike": (Judge, "on_loss", ignoring(site=FailureFacts().site), sites_episode, 1, "unlike"),
-    "no outage": (Judge, "_find_common_cause", nothing, outages_episode, 2, REFUSED),
+    "a kill is evidence": (
+        PoisonDetector,
+        "on_loss",
+        ignoring(is_from_outside=False),
+        kills_episode,
+        1,
+        "limit|refused",
+    ),
+    "all crashes are alike": (
+        PoisonDetector,
+        "on_loss",
+        ignoring(site=FailureFacts().site),
+        sites_episode,
+        1,
+        "unlike",
+    ),
+    "no outage": (PoisonDetector, "_find_common_cause", nothing, outages_episode, 2, REFUSED),
     "no limit": (BatchLimits, "on_crash", nothing, LOAD, 1, "load has cost"),
     "no limit on the next replica": (BatchLimits, "on_dispatch", nothing, failover_episode, 2, "load has cost"),
     "no floor": (batch_sizes, "MIN_FRACTION", 0.0, LOAD, 1, "below a quarter"),
@@ -99,7 +113,7 @@ BUGS = {
     "a limit is always lifted": (batch_limits, "RETURNS_WITHIN_S", -math.inf, RETURNING_LOAD, 1, "cost|second time"),
     "a limit outlasts its culprit": (BatchLimits, "_end", nothing, poison_series_episode, 1, "left a limit"),
     "no isolation": (SuspectTrials, "isolated_group", None, partial(LOAD, fault=LOAD_FAULTS[3]), 1, REFUSED),
-    "a retry is a new request": (Judge, "on_unfinished", nothing, retrying_poison_episode, 1, "has cost"),
+    "a retry is a new request": (PoisonDetector, "on_unfinished", nothing, retrying_poison_episode, 1, "has cost"),
     "a conviction ages in a restart": (
         ConnectedGroups,
         "served_s",

@@ -8,7 +8,7 @@ import pytest
 
 from kevlar_testing.sim.stall_world import RESTART_S, TOKEN_S, Place, StallWorld, play_stalls
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.stall_relief import StallRelief
 
 pytestmark = pytest.mark.gate
@@ -113,7 +113,10 @@ def test_an_innocent_pause_of_4_s_delays_no_stream_by_more_than_6_s(
         assert w.recomputed[1] * TOKEN_S <= 4
         dispatcher = w.actor.dispatcher
         for request in dispatcher.in_flight.values():
-            assert not dispatcher.judge.has_streak(request) and dispatcher.judge.standing(request) is Standing.FREE
+            assert (
+                not dispatcher.detector.has_streak(request)
+                and dispatcher.detector.standing(request) is SuspectState.FREE
+            )
         await w.finish()
 
     play_stalls(script, is_external, places, seed=seed)

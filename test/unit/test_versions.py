@@ -12,7 +12,7 @@ import msgspec
 from sglang_kevlar.cluster import protocol, wire
 from sglang_kevlar.config.configuration import Flags
 from sglang_kevlar.core import resume_state
-from sglang_kevlar.core.batch_sizes import BatchRecord, BatchSize
+from sglang_kevlar.core.batch_sizes import BatchSize, LastBatches
 from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.kv.replication import protocol as shadow
@@ -36,7 +36,7 @@ Recovery method reason explanation
 FailureFacts site is_from_outside batch exception place exit_status diagnosis is_out_of_memory is_poison is_injected
   has_lost_peer needs_new_launch was_reset probation_s
 HangReport epoch summary text
-BatchRecord running ran_well is_too_large
+LastBatches running ran_well is_too_large
 BatchSize prefill_tokens requests
 Setup argv kevlar upstream commits joined_groups
 ask session version
@@ -94,7 +94,7 @@ def listed(text: str) -> dict[str, list[str]]:
 def messages_by_name() -> dict[str, list[str]]:
     """Messages by their wire tags. A struct that is sent only inside a message has no tag, and is listed by class."""
     kinds = [kind for kind in vars(protocol).values() if isinstance(kind, type) and issubclass(kind, msgspec.Struct)]
-    kinds += [shadow.ShadowCounters, Flags, BatchRecord, BatchSize]
+    kinds += [shadow.ShadowCounters, Flags, LastBatches, BatchSize]
     return {
         kind.__struct_config__.tag or kind.__name__: list(kind.__struct_fields__)
         for kind in kinds

@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from sglang_kevlar.core.batch_sizes import BatchRecord, BatchRules, BatchSize
-from sglang_kevlar.core.evidence import Incident, Verdict
+from sglang_kevlar.core.batch_sizes import BatchRules, BatchSize, LastBatches
+from sglang_kevlar.core.evidence import BlameVerdict, Incident
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 
 logger = logging.getLogger(__name__)
@@ -84,13 +84,13 @@ class BatchLimits:
         self.by_group: dict[int, BatchLimit] = {}
         self._histories: defaultdict[str, _History] = defaultdict(_History)
 
-    def on_record(self, lifecycle: GroupLifecycle, batch: BatchRecord) -> None:
+    def on_last_batches(self, lifecycle: GroupLifecycle, batch: LastBatches) -> None:
         """An epoch has ended, for whatever reason."""
         history = self._histories[lifecycle.hardware]
         history.ran_well = history.ran_well.largest(batch.ran_well)
         history.ran_well_since = history.ran_well_since.largest(batch.ran_well)
 
-    def could_be_smaller(self, lifecycle: GroupLifecycle, batch: BatchRecord) -> bool:
+    def could_be_smaller(self, lifecycle: GroupLifecycle, batch: LastBatches) -> bool:
         """Whether any limit would have made the group's failed batch smaller."""
         rules = lifecycle.batch_rules
         return rules is not None and bool(rules.smaller_than(batch.running, self._ran_well(lifecycle)))
@@ -110,7 +110,7 @@ class BatchLimits:
     def _ran_well(self, lifecycle: GroupLifecycle) -> BatchSize:
         return self._histories[lifecycle.hardware].ran_well
 
-    def on_crash(self, lifecycle: GroupLifecycle, batch: BatchRecord, loop: Sequence[Incident]) -> None:
+    def on_crash(self, lifecycle: GroupLifecycle, batch: LastBatches, loop: Sequence[Incident]) -> None:
         """A rank has crashed, and nothing explains that. ``loop``: the same crashes of its loop; this one is last."""
         incident, rules = loop[-1], lifecycle.batch_rules
         if rules is None:
@@ -134,7 +134,7 @@ class BatchLimits:
         if failed.above(history.ran_well):
             history.crashes.append(_Crash(incident, failed, self._served_s()))
         if batch.is_too_large and self.may_explain(incident):
-            incident.verdict = Verdict.LOAD
+            incident.verdict = BlameVerdict.LOAD
 
     def _returning(self, history: _History, rules: BatchRules, incident: Incident, failed: BatchSize) -> BatchSize:
         """The size with which the lifted limit returns after this crash; empty if it does not."""
@@ -149,7 +149,7 @@ class BatchLimits:
         facts = loop[-1].facts
         has_fit_smaller_batches = facts.batch is not None and facts.batch.is_too_large
         # A reset may have leaked the memory.
-        has_run_out_of_memory = has_fit_smaller_batches or (facts.is_out_of_memory and not facts.is_worn)
+        has_run_out_of_memory = has_fit_smaller_batches or (facts.is_out_of_memory and not facts.was_recently_reset)
         if has_run_out_of_memory or len(loop) >= LOOP_CRASHES:
             return _Evidence(failed, [*loop])
         unproven = failed.above(history.ran_well)
@@ -168,8 +168,8 @@ class BatchLimits:
         smaller = rules.smaller_than(evidence.failed, self._ran_well(lifecycle))
         if not smaller and limit is not None and not limit.is_permanent:
             for each in limit.incidents:
-                if each.verdict is Verdict.LOAD:
-                    each.verdict = Verdict.OPEN
+                if each.verdict is BlameVerdict.LOAD:
+                    each.verdict = BlameVerdict.OPEN
             self._end(limit, f"it has not helped: {evidence.incidents[-1]} failed in a batch that cannot be smaller")
             return
         has_outlasted_limit = limit is not None and any(each in limit.incidents for each in loop)
@@ -206,10 +206,10 @@ class BatchLimits:
         limit = self.by_group.get(incident.group)
         return limit is not None and incident in limit.incidents
 
-    def on_conviction(self) -> None:
+    def on_poison_refused(self) -> None:
         """End the limits that were set for what has turned out to be a poison request."""
         for limit in {*self.by_group.values()}:
-            if any(incident.verdict is Verdict.REQUEST for incident in limit.incidents):
+            if any(incident.verdict is BlameVerdict.REQUEST for incident in limit.incidents):
                 self._end(limit, "a poison request has caused the crashes")
 
     def lift_due(self) -> None:
@@ -218,8 +218,8 @@ class BatchLimits:
             if limit.is_permanent or now - limit.changed_at < CLEAN_S:
                 continue
             for incident in limit.incidents:
-                if incident.verdict is Verdict.OPEN:
-                    incident.verdict = Verdict.LOAD
+                if incident.verdict is BlameVerdict.OPEN:
+                    incident.verdict = BlameVerdict.LOAD
             limit.changed_at = now
             history = self._histories[limit.hardware]
             history.lifted = limit
@@ -256,4 +256,4 @@ def may_be_load(incident: Incident) -> bool:
     """Whether a rank has crashed by itself, and nothing but the load explains that."""
     facts = incident.facts
     is_own_crash = facts.site == "rank" and bool(facts.signature) and not facts.is_injected
-    return is_own_crash and incident.verdict in (Verdict.OPEN, Verdict.LOAD)
+    return is_own_crash and incident.verdict in (BlameVerdict.OPEN, BlameVerdict.LOAD)

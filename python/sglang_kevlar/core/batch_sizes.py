@@ -57,7 +57,7 @@ class BatchSize(msgspec.Struct, frozen=True):
         return self.largest(floor).where(self)
 
 
-class BatchRecord(msgspec.Struct, frozen=True):
+class LastBatches(msgspec.Struct, frozen=True):
     """What a rank knew of its batches when its epoch ended."""
 
     #: the forward passes that had begun and had no result
@@ -67,10 +67,10 @@ class BatchRecord(msgspec.Struct, frozen=True):
     #: whether memory ran out, and all requests of that batch then ran in smaller ones (`worker.poison_bisect`)
     is_too_large: bool = False
 
-    def merged(self, other: BatchRecord) -> BatchRecord:
-        """With the record of another rank of the group."""
+    def merged(self, other: LastBatches) -> LastBatches:
+        """With those of another rank of the group."""
         running, ran_well = self.running.largest(other.running), self.ran_well.largest(other.ran_well)
-        return BatchRecord(running, ran_well, self.is_too_large or other.is_too_large)
+        return LastBatches(running, ran_well, self.is_too_large or other.is_too_large)
 
 
 class BatchRules(msgspec.Struct, frozen=True):

@@ -1,6 +1,6 @@
 """Decides who is to blame for a failure: a request, the load, a feature, a device, or nobody. Nothing here does I/O.
 
-Failover, trials, batch limits, stall relief and safe mode act on these verdicts, and do not judge again.
+Failover, trials, batch limits, stall relief and safe mode act on these verdicts, and do not decide again.
 
 An incident that nothing else explains is a strike against each request that the group was running. A request's *streak*
 is its latest strikes of one site, as long as it had no more than `CLEAN_TOKENS` tokens between one and the next. With
@@ -16,9 +16,9 @@ the default --poison-deaths of 2:
   requests are then cleared of its incidents, and get those failovers back.
 * A request whose failures are further apart is tried with its last failover, for as long as its longest gap.
 * An incident during an audit's probe is a strike too, but singles out no request: the probe may be the cause.
-* A failure soon after a reset convicts no request, and costs none a failover: the reset may be the cause.
+* A failure soon after a reset is blamed on no request, and costs none a failover: the reset may be the cause.
 
-In a fleet, all of this is only a charge, which `core.proof` has to prove.
+In a fleet, all of this only makes a refusal pending, until `core.proof` confirms it.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_limits import BatchLimits, may_be_load
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT
 from sglang_kevlar.core.digest_cache import DigestCache
-from sglang_kevlar.core.evidence import EpochId, Incident, Stage, Strike, Verdict
+from sglang_kevlar.core.evidence import BlameVerdict, EpochId, Incident, Stage, Strike
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import GroupLost
-from sglang_kevlar.core.proof import Cases
+from sglang_kevlar.core.proof import PendingRefusals
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.stages import MIN_INTAKE_CRASH_S, may_hang_in_prefill, possible_exit_s, stage_of
 from sglang_kevlar.core.stall import Stall
@@ -58,7 +58,7 @@ OVERLAP_S = 1.0
 #: as long, and all suspects wait for it.
 MAX_UNSEEN_RUN_S = 10.0
 #: When so many requests in a row have failed their trials, and none has succeeded meanwhile, any request would fail.
-DOUBTFUL_CONVICTIONS = 3
+DOUBTFUL_REFUSALS = 3
 #: A crash continues a crash loop if the group has served for at most this long since the last one.
 LOOP_INTERVAL_S = 120.0
 #: how many incidents can still be found by their epoch; a strike keeps its own for longer
@@ -69,7 +69,7 @@ _WITHOUT_TOKEN = "while running it, with no token delivered in between"
 _AFTER_FEW_TOKENS = f"while running it, with at most {CLEAN_TOKENS} tokens delivered in between"
 
 
-class Standing(Enum):
+class SuspectState(Enum):
     """What a request's strikes mean for its next attempt."""
 
     FREE = auto()
@@ -83,14 +83,14 @@ class Standing(Enum):
     NEEDS_SECOND_OPINION = auto()
     #: It does not run. It is to blame, unless another group turns out to have failed at the same time. Or it waits for
     #: the verdict on such a request.
-    ACCUSED = auto()
+    AWAITS_VERDICT = auto()
 
     @property
     def is_tried(self) -> bool:
-        return self in (Standing.NEEDS_TRIAL, Standing.NEEDS_ISOLATION)
+        return self in (SuspectState.NEEDS_TRIAL, SuspectState.NEEDS_ISOLATION)
 
 
-class Conviction(NamedTuple):
+class PoisonRefusal(NamedTuple):
     request: InFlight
     #: what its client is told
     failure: Failure
@@ -98,7 +98,9 @@ class Conviction(NamedTuple):
     epochs: list[EpochId]
 
 
-class Judge:
+class PoisonDetector:
+    """Collects the evidence of failures, and says which suspects may run and which are refused."""
+
     def __init__(
         self, settings: FailoverSettings, journal: Journal, served_s: Callable[[], float] = clock.monotonic
     ) -> None:
@@ -112,19 +114,19 @@ class Judge:
         self._sees_all_requests = not journal.mark
         self.limits = BatchLimits(served_s)
         # The journal may have lagged behind the scheduler that crashed.
-        self.cases = Cases(journal, clean_tokens=CLEAN_TOKENS + settings.journal_interval)
+        self.pending = PendingRefusals(journal, clean_tokens=CLEAN_TOKENS + settings.journal_interval)
         #: what the clients of poison requests were told
-        self.convicted: DigestCache[str] = DigestCache(served_s)
+        self.refused: DigestCache[str] = DigestCache(served_s)
         #: the strikes of suspects whose clients have left, or were told to retry
         self._left_strikes: DigestCache[list[Strike]] = DigestCache(served_s)
         self._incidents: OrderedDict[EpochId, Incident] = OrderedDict()
-        #: the accused requests, each with the incident that will convict it
-        self._accused: dict[InFlight, Incident] = {}
-        #: The requests that wait for the verdict on an accused one, each with that one. Its retries wait, because a
+        #: the requests that are probably poison, each with the incident that points at it
+        self._likely_poison: dict[InFlight, Incident] = {}
+        #: The requests that wait for the verdict on one of those, each with that one. Its retries wait, because a
         #: crash of another group would look like an outage. Its bystanders wait if they need their failovers back.
         self._awaiting_verdict: dict[InFlight, InFlight] = {}
         #: the incidents of the requests that have failed their trials since a request last succeeded
-        self._convictions_in_a_row: list[list[Incident]] = []
+        self._refusals_in_a_row: list[list[Incident]] = []
         #: one entry for each audit's probe that has been sent and has not ended
         self._probed: list[EpochId] = []
 
@@ -140,13 +142,13 @@ class Judge:
             self._probed.remove((group, epoch))
 
     def on_loss(self, loss: GroupLost, lifecycle: GroupLifecycle, requests: Sequence[InFlight], now: float) -> None:
-        """A group is lost, and its ``requests`` are about to be fenced. `take_convictions` has what follows."""
+        """A group is lost, and its ``requests`` are about to be fenced. `take_refusals` has what follows."""
         previous = self._last_loss_of(loss.group)
-        incident = self._record(loss, now)
+        incident = self._note_loss(loss, now)
         incident.is_borrowed = lifecycle.known.is_borrowed
         # Asked before the strikes, which change the standings.
         on_trial = next((request for request in requests if self._was_on_trial(request, incident)), None)
-        was_isolated = on_trial is not None and self.standing(on_trial) is Standing.NEEDS_ISOLATION
+        was_isolated = on_trial is not None and self.standing(on_trial) is SuspectState.NEEDS_ISOLATION
         suspects = self._strike_all(requests, incident, loss)
         if not loss.is_on_purpose:
             self._find_common_cause(incident)
@@ -156,7 +158,7 @@ class Judge:
         has_unknown_requests = incident.id in self._probed or incident.is_borrowed
         prime_suspect = None if has_unknown_requests else self._single_out(incident, suspects, on_trial)
         _log_verdict(incident, loss, len(suspects), prime_suspect)
-        if prime_suspect is None or incident.facts.is_worn or incident.identified is not None:
+        if prime_suspect is None or incident.facts.was_recently_reset or incident.identified is not None:
             return
 
         has_no_other_cause = self._was_alone(prime_suspect, suspects) and not may_be_too_large
@@ -165,7 +167,7 @@ class Judge:
         is_conclusive = was_isolated and not self.limits.awaits_smaller_chunks(incident)
         has_failed_last_trial = prime_suspect is on_trial and (is_conclusive or has_no_failover_left)
         if has_no_other_cause or has_failed_last_trial:
-            self._accuse(prime_suspect, incident, requests)
+            self._hold_for_verdict(prime_suspect, incident, requests)
 
     def on_relief(self, group: int, epoch: int, requests: Iterable[InFlight], began_at: float) -> None:
         """These requests are about to leave a stalled group. One of them may take the stall along."""
@@ -177,30 +179,30 @@ class Judge:
     def on_recovery(self, group: int, epoch: int, evidence: str = "its stall has ended by itself") -> None:
         """A group makes progress again, so its incident was none of a request's doing."""
         incident = self._incidents.get((group, epoch))
-        if incident is not None and incident.verdict is Verdict.OPEN:
-            incident.verdict = Verdict.NOBODY
+        if incident is not None and incident.verdict is BlameVerdict.OPEN:
+            incident.verdict = BlameVerdict.NOBODY
             logger.info("Verdict on %s: nobody. Evidence: %s.", incident, evidence)
             del self._incidents[group, epoch]  # a later failure of this epoch is another incident
 
-    def on_identified(self, request: InFlight, failure: Failure) -> Conviction | None:
+    def on_identified(self, request: InFlight, failure: Failure) -> PoisonRefusal | None:
         """The request's scheduler has reproduced its crash with this request alone (`worker.poison_bisect`).
 
-        Without a conviction the request stays on its group, whose loss follows and brings the charge.
+        Without a refusal the request stays on its group, whose loss follows and makes the refusal pending.
         """
         incident = self.incident(request.attempt.group, request.attempt.epoch)
         is_borrowed = request.ran_on is not None and request.ran_on.known.is_borrowed
-        if self.cases.canaries is None and not is_borrowed:
+        if self.pending.canaries is None and not is_borrowed:
             earlier = [strike.incident for strike in self._streak(request)]
-            return self._convict(request, failure, [*earlier, incident])
+            return self._refuse(request, failure, [*earlier, incident])
         incident.identified = request.attempt.wire_rid, failure
-        self.on_poison_elsewhere([incident.id])  # the other requests are cleared, however the case ends
+        self.on_poison_elsewhere([incident.id])  # the other requests are cleared, whatever becomes of this one
         return None
 
     def on_poison_elsewhere(self, epochs: Iterable[EpochId]) -> None:
-        """These incidents were caused by a request that is not ours to judge: a probe, or another frontend's."""
+        """These incidents were caused by a request that is not in our journal: a probe, or another frontend's."""
         for group, epoch in epochs:
-            self.incident(group, epoch).verdict = Verdict.REQUEST
-        self.limits.on_conviction()
+            self.incident(group, epoch).verdict = BlameVerdict.REQUEST
+        self.limits.on_poison_refused()
 
     def on_trial_over(self, request: InFlight) -> None:
         """A trial has ended without a failure. If the request was a prime suspect, the other suspects need trials."""
@@ -210,9 +212,9 @@ class Judge:
 
     def on_success(self, request: InFlight) -> None:
         """A request has run to its end."""
-        self._convictions_in_a_row.clear()
-        if self.cases.canaries is not None:
-            self.cases.canaries.on_success(request)
+        self._refusals_in_a_row.clear()
+        if self.pending.canaries is not None:
+            self.pending.canaries.on_success(request)
 
     def on_unfinished(self, request: InFlight, others: Iterable[InFlight]) -> InFlight | None:
         """A request has ended early. If it is a suspect, one retry gets its strikes.
@@ -234,10 +236,10 @@ class Judge:
         """If the request is the retry of a suspect, it gets that one's strikes."""
         if (strikes := self._left_strikes.take(request.digest)) is not None:
             self._inherit(request, strikes)
-        for accused in (*self._accused, *self.cases):
-            is_as_long = accused is not request and accused.entry.prompt_tokens == request.entry.prompt_tokens
-            if is_as_long and accused.digest() == request.digest():
-                self._awaiting_verdict[request] = accused
+        for suspect in (*self._likely_poison, *self.pending):
+            is_as_long = suspect is not request and suspect.entry.prompt_tokens == request.entry.prompt_tokens
+            if is_as_long and suspect.digest() == request.digest():
+                self._awaiting_verdict[request] = suspect
 
     # ---- verdicts ------------------------------------------------------------------------------------------------
 
@@ -248,32 +250,32 @@ class Judge:
                 self._incidents.popitem(last=False)
         return self._incidents[group, epoch]
 
-    def standing(self, request: InFlight) -> Standing:
-        if request in self._accused or request in self._awaiting_verdict or self.cases.awaits_verdict(request):
-            return Standing.ACCUSED
-        if request in self.cases:
-            is_for_sibling = self.cases.awaits_second_opinion(request)
-            return Standing.NEEDS_SECOND_OPINION if is_for_sibling else Standing.NEEDS_ISOLATION
+    def standing(self, request: InFlight) -> SuspectState:
+        if request in self._likely_poison or request in self._awaiting_verdict or self.pending.awaits_verdict(request):
+            return SuspectState.AWAITS_VERDICT
+        if request in self.pending:
+            is_for_sibling = self.pending.awaits_second_opinion(request)
+            return SuspectState.NEEDS_SECOND_OPINION if is_for_sibling else SuspectState.NEEDS_ISOLATION
         if not request.entry.strikes:
-            return Standing.FREE
+            return SuspectState.FREE
         is_last_try = self._is_last_try(request)
         streak = self._trial_strikes(request) if is_last_try else self._streak(request)
         if not streak:
-            return Standing.FREE
+            return SuspectState.FREE
         last = streak[-1]
         takes_too_long = last.stage is Stage.UNSEEN and last.run_s > MAX_UNSEEN_RUN_S and not is_last_try
         is_singled_out = last.is_singled_out and last.tokens_until(request.delivered_tokens) <= CLEAN_TOKENS
         if is_singled_out and not takes_too_long:
-            return Standing.NEEDS_ISOLATION
+            return SuspectState.NEEDS_ISOLATION
         needs_trial = len(streak) >= self._trial_streak and not last.incident.has_prime_suspect
         if needs_trial and not takes_too_long:
-            return Standing.NEEDS_TRIAL
+            return SuspectState.NEEDS_TRIAL
         has_no_token = last.stage is Stage.PREFILL and last.tokens == request.delivered_tokens
-        return Standing.PACED if has_no_token else Standing.FREE
+        return SuspectState.PACED if has_no_token else SuspectState.FREE
 
     def needs_canary(self, request: InFlight) -> bool:
-        """Whether the request's next failure on an own group could lead to a charge."""
-        if self.cases.canaries is None or not request.entry.strikes:
+        """Whether the request's next failure on an own group could lead to its refusal."""
+        if self.pending.canaries is None or not request.entry.strikes:
             return False
         if self.standing(request).is_tried:
             return True
@@ -282,42 +284,43 @@ class Judge:
 
     def awaits_canary(self, request: InFlight, lifecycle: GroupLifecycle) -> bool:
         """Whether the request must not go to this group yet. No suspect runs beside a canary, which it might crash."""
-        if self.cases.canaries is None or lifecycle.known.is_borrowed:
+        if self.pending.canaries is None or lifecycle.known.is_borrowed:
             return False
         epoch_id = lifecycle.group, lifecycle.epoch
-        if epoch_id in self.cases.canaries.running:
+        if epoch_id in self.pending.canaries.running:
             return self.has_streak(request)
         return self.needs_canary(request) and not self._has_canary(request, epoch_id)
 
-    def take_convictions(
+    def take_refusals(
         self, now: float, may_be_outage: Callable[[float], bool], has_lender: Callable[[InFlight], bool]
-    ) -> list[Conviction]:
-        """Settle the accusations, and then the cases.
+    ) -> list[PoisonRefusal]:
+        """Decide on the requests that are probably poison, and then on the pending refusals.
 
         ``may_be_outage``: whether another group may yet turn out to have failed too, so many seconds after a loss.
         ``has_lender``: see `Borrowing.may_give_second_opinion`.
         """
-        for request, incident in list(self._accused.items()):
+        for request, incident in list(self._likely_poison.items()):
             assert incident.lost_at is not None
             was_in = {strike.incident for strike in request.entry.strikes}
             has_alibi = incident.is_common or not was_in.issuperset(self._overlapping(incident))
-            is_cleared = has_alibi or incident.verdict is not Verdict.OPEN
+            is_cleared = has_alibi or incident.verdict is not BlameVerdict.OPEN
             if not is_cleared and may_be_outage(now - incident.lost_at):
                 continue
-            del self._accused[request]
-            if not is_cleared and (charge := self._charge_against(request)) is not None:
+            del self._likely_poison[request]
+            if not is_cleared and (refusal := self._error_for(request)) is not None:
                 strike = next(each for each in reversed(request.entry.strikes) if each.incident is incident)
-                strike.charge = charge
-                self.cases.open(request, strike, now)
+                strike.refusal = refusal
+                self.pending.open(request, strike, now)
 
         def may_get_second_opinion(request: InFlight) -> bool:
-            return self.standing(request) is Standing.ACCUSED or has_lender(request)  # no lender takes an accused one
+            # No lender takes a request before its verdict.
+            return self.standing(request) is SuspectState.AWAITS_VERDICT or has_lender(request)
 
-        convictions = [self._convict_charged(*proven) for proven in self.cases.take_proven(now, may_get_second_opinion)]
+        refusals = [self._refuse_proven(*proven) for proven in self.pending.take_proven(now, may_get_second_opinion)]
         if self._awaiting_verdict:
-            pending, awaiting = {*self._accused, *self.cases}, self._awaiting_verdict.items()
-            self._awaiting_verdict = {other: accused for other, accused in awaiting if accused in pending}
-        return convictions
+            pending, awaiting = {*self._likely_poison, *self.pending}, self._awaiting_verdict.items()
+            self._awaiting_verdict = {other: suspect for other, suspect in awaiting if suspect in pending}
+        return refusals
 
     def has_streak(self, request: InFlight) -> bool:
         return bool(self._streak(request))
@@ -333,28 +336,28 @@ class Judge:
         """
         here = request.attempt.group, request.attempt.epoch
         has_failed_elsewhere = any(strike.incident.id != here for strike in self._streak(request))
-        is_suspect = has_failed_elsewhere or self.standing(request) is not Standing.FREE
+        is_suspect = has_failed_elsewhere or self.standing(request) is not SuspectState.FREE
         return not is_suspect and not may_hang_in_prefill(request, stall)
 
     def is_unexplained(self, incidents: Sequence[Incident], requests: Iterable[InFlight]) -> bool:
         """Whether nothing is to blame for any of a group's ``incidents``, and neither load nor a request may yet be."""
-        if len(self._convictions_in_a_row) >= DOUBTFUL_CONVICTIONS:
-            doubted = {incident for convicted_of in self._convictions_in_a_row for incident in convicted_of}
+        if len(self._refusals_in_a_row) >= DOUBTFUL_REFUSALS:
+            doubted = {incident for incidents_of_one in self._refusals_in_a_row for incident in incidents_of_one}
             if doubted.issuperset(incidents):
                 return True
-        unexplained = Verdict.OPEN, Verdict.REPLICA
+        unexplained = BlameVerdict.OPEN, BlameVerdict.REPLICA
         if any(incident.verdict not in unexplained or self.limits.may_explain(incident) for incident in incidents):
             return False
         return not any(self._may_explain(request, incidents) for request in requests if request.entry.strikes)
 
     # ---- incidents -----------------------------------------------------------------------------------------------
 
-    def _record(self, loss: GroupLost, now: float) -> Incident:
+    def _note_loss(self, loss: GroupLost, now: float) -> Incident:
         incident = self.incident(loss.group, loss.epoch)
         incident.began_at = now - loss.certain_for_s
         incident.lost_at = now
         incident.facts = loss.facts
-        if incident.verdict is Verdict.OPEN:
+        if incident.verdict is BlameVerdict.OPEN:
             incident.verdict = _verdict_on(loss)
         return incident
 
@@ -385,8 +388,8 @@ class Judge:
         batch = incident.facts.batch
         if batch is None or BATCH_LIMIT in lifecycle.features_off:
             return False
-        self.limits.on_record(lifecycle, batch)
-        if incident.verdict is not Verdict.OPEN or incident.facts.site != "rank":
+        self.limits.on_last_batches(lifecycle, batch)
+        if incident.verdict is not BlameVerdict.OPEN or incident.facts.site != "rank":
             return False
         if may_be_load(incident):
             incident.follows = self._crash_before(incident, previous, lifecycle)
@@ -395,22 +398,23 @@ class Judge:
 
     def _weigh_canary(self, incident: Incident, suspects: Sequence[InFlight]) -> None:
         """Clear the suspects that a canary has stood in for, if it has failed and nothing else explains that."""
-        canaries = self.cases.canaries
+        canaries = self.pending.canaries
         if canaries is None or (canary := canaries.running.pop(incident.id, None)) is None:
             return
         may_be_others = any(len(self._streak(each)) > 1 for each in suspects)
-        may_be_load = bool(suspects) and (incident.verdict is Verdict.LOAD or self.limits.may_explain(incident))
-        is_explained = incident.verdict in (Verdict.NOBODY, Verdict.REQUEST, Verdict.FEATURE) or incident.facts.is_worn
+        may_be_load = bool(suspects) and (incident.verdict is BlameVerdict.LOAD or self.limits.may_explain(incident))
+        has_verdict = incident.verdict in (BlameVerdict.NOBODY, BlameVerdict.REQUEST, BlameVerdict.FEATURE)
+        is_explained = has_verdict or incident.facts.was_recently_reset
         if may_be_others or may_be_load or is_explained or incident.began_at < canary.sent_at:
             return
         for request in canary.suspects:
-            self.cases.on_canary_failed(request, self._trial_strikes(request), incident)
+            self.pending.on_canary_failed(request, self._trial_strikes(request), incident)
 
     def _has_canary(self, request: InFlight, epoch_id: EpochId) -> bool:
         """Whether a canary has run well in this epoch since the request's last failure."""
-        if self.cases.canaries is None or not (strikes := _evidence_against(request)):
+        if self.pending.canaries is None or not (strikes := _evidence_against(request)):
             return False
-        return self.cases.canaries.has_passed(epoch_id, since=strikes[-1].incident.began_at)
+        return self.pending.canaries.has_passed(epoch_id, since=strikes[-1].incident.began_at)
 
     def _crash_before(self, incident: Incident, previous: Incident | None, lifecycle: GroupLifecycle) -> EpochId | None:
         for other in reversed(self._incidents.values()):
@@ -447,21 +451,21 @@ class Judge:
         strike = Strike(incident, stage, request.delivered_tokens, run_s, is_counted)
         if stage is Stage.DECODE:
             strike.max_unreported_tokens = request.max_unreported_tokens
-        if self.cases.canaries is not None:
-            self.cases.canaries.before_strike(request)
+        if self.pending.canaries is not None:
+            self.pending.canaries.before_strike(request)
         strike.follows_canary = self._has_canary(request, incident.id)
-        wire_rid, charge = incident.identified or (None, None)
+        wire_rid, refusal = incident.identified or (None, None)
         if wire_rid == request.attempt.wire_rid:
-            strike.charge = charge
-            self.cases.open(request, strike, clock.monotonic())
+            strike.refusal = refusal
+            self.pending.open(request, strike, clock.monotonic())
         self._journal.add_strike(entry, strike)
 
     def _inherit(self, request: InFlight, strikes: Sequence[Strike]) -> None:
         logger.info("Request %r is the retry of a suspect, and is suspected in its place.", request.entry.rid)
         inherited = [replace(strike) for strike in strikes]
         self._journal.inherit_strikes(request.entry, inherited)
-        if charged := [strike for strike in inherited if strike.charge is not None]:
-            self.cases.open(request, charged[-1], clock.monotonic())
+        if with_refusal := [strike for strike in inherited if strike.refusal is not None]:
+            self.pending.open(request, with_refusal[-1], clock.monotonic())
 
     def _streak(self, request: InFlight, max_gap: int = CLEAN_TOKENS) -> list[Strike]:
         """The latest strikes with at most ``max_gap`` tokens between them and after the last, the oldest first.
@@ -492,7 +496,7 @@ class Judge:
         was_in_all = {strike.incident for strike in _evidence_against(request)}.issuperset(incidents)
         return was_in_all or any(strike.incident in incidents for strike in self._trial_strikes(request))
 
-    # ---- convictions ---------------------------------------------------------------------------------------------
+    # ---- refusals ------------------------------------------------------------------------------------------------
 
     def _was_on_trial(self, request: InFlight, incident: Incident) -> bool:
         return request.tried_until >= incident.began_at and self.standing(request).is_tried
@@ -526,13 +530,13 @@ class Judge:
         strikes = [strike for strike in self._streak(request, 0) if strike.stage is not Stage.INTAKE]
         return request if len(strikes) >= self._poison_deaths else None
 
-    def _accuse(self, request: InFlight, incident: Incident, on_group: Sequence[InFlight]) -> None:
-        self._accused[request] = incident
+    def _hold_for_verdict(self, request: InFlight, incident: Incident, on_group: Sequence[InFlight]) -> None:
+        self._likely_poison[request] = incident
         for other in on_group:
             if other is not request and self._journal.attempts_left(other.entry) <= 0:
                 self._awaiting_verdict[other] = request
 
-    def _charge_against(self, request: InFlight) -> Failure | None:
+    def _error_for(self, request: InFlight) -> Failure | None:
         """None if outages account for too many of its strikes. It then stays singled out."""
         rid, streak = request.entry.rid, self._streak(request)
         if sum(not strike.incident.is_common for strike in streak) >= self._poison_deaths:
@@ -543,25 +547,25 @@ class Judge:
             return Failure(500, f"request {rid}: moved {self._max_redirects} times, the limit", "redirect_limit")
         return None
 
-    def _convict_charged(self, request: InFlight, strike: Strike) -> Conviction:
-        assert strike.charge is not None
+    def _refuse_proven(self, request: InFlight, strike: Strike) -> PoisonRefusal:
+        assert strike.refusal is not None
         streak = self._streak(request)
-        strikes = _evidence_against(request) if strike.charge.kind == "redirect_limit" else streak
+        strikes = _evidence_against(request) if strike.refusal.kind == "redirect_limit" else streak
         incidents = [each.incident for each in strikes]
         # A fault that has let the prefill pass might strike any request.
         if strike.incident.identified is None and not all(each.is_before_token for each in streak):
-            self._convictions_in_a_row.append(incidents)
-            del self._convictions_in_a_row[:-DOUBTFUL_CONVICTIONS]
-        return self._convict(request, strike.charge, incidents)
+            self._refusals_in_a_row.append(incidents)
+            del self._refusals_in_a_row[:-DOUBTFUL_REFUSALS]
+        return self._refuse(request, strike.refusal, incidents)
 
-    def _convict(self, request: InFlight, failure: Failure, incidents: Sequence[Incident]) -> Conviction:
+    def _refuse(self, request: InFlight, failure: Failure, incidents: Sequence[Incident]) -> PoisonRefusal:
         for incident in incidents:
-            incident.verdict = Verdict.REQUEST
+            incident.verdict = BlameVerdict.REQUEST
         failed = ", ".join(map(str, incidents))
         logger.warning("Verdict on %s: a poison request. Evidence: %.500s", failed, failure.message)
-        self.convicted.add(request.digest(), failure.message)
-        self.limits.on_conviction()
-        return Conviction(request, failure, [incident.id for incident in incidents])
+        self.refused.add(request.digest(), failure.message)
+        self.limits.on_poison_refused()
+        return PoisonRefusal(request, failure, [incident.id for incident in incidents])
 
 
 def _evidence_against(request: InFlight) -> list[Strike]:
@@ -581,24 +585,24 @@ def _how(streak: Sequence[Strike]) -> str:
     return _WITHOUT_TOKEN if streak[0].tokens == streak[-1].tokens else _AFTER_FEW_TOKENS
 
 
-def _verdict_on(loss: GroupLost) -> Verdict:
+def _verdict_on(loss: GroupLost) -> BlameVerdict:
     if loss.is_on_purpose or loss.kind == "network":
-        return Verdict.NOBODY
+        return BlameVerdict.NOBODY
     if loss.facts.diagnosis is not None:
         return loss.facts.diagnosis.verdict
     is_signal = loss.facts.is_from_outside or loss.kind == "stopped"
-    return Verdict.NOBODY if is_signal else Verdict.OPEN
+    return BlameVerdict.NOBODY if is_signal else BlameVerdict.OPEN
 
 
 def _log_verdict(incident: Incident, loss: GroupLost, suspects: int, prime_suspect: InFlight | None) -> None:
     if loss.is_on_purpose:
         return
     evidence = [loss.cause[:300]]
-    if incident.verdict in (Verdict.OPEN, Verdict.LOAD) or loss.facts.is_from_outside:
+    if incident.verdict in (BlameVerdict.OPEN, BlameVerdict.LOAD) or loss.facts.is_from_outside:
         evidence.append(str(loss.facts))
     if incident.is_common:
         evidence.append("another group failed at the same time")
-    if incident.facts.is_worn:
+    if incident.facts.was_recently_reset:
         evidence.append("the group had been reset shortly before")
     if suspects:
         evidence.append(f"suspected requests: {suspects}")

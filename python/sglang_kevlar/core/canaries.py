@@ -1,7 +1,7 @@
 """The canaries of a server: requests of its own making, which show whether a replica can run anything at all.
 
-A replica with a bad GPU fails under any request, and so looks like the victim of poison. So a canary runs on a replica
-before a suspect whose next failure could convict it (`core.proof`). `server.canary` sends it.
+A replica with a bad GPU fails under any request, which then looks like poison. So a canary runs on a replica
+before a suspect whose next failure could get it refused (`core.proof`). `server.canary` sends it.
 
 A canary is of the suspect's type, and as long as the longest prompt that has run well on this server, so it serves for
 any suspect. It is no longer, because many poison requests crash by their length alone. A canary of that length would

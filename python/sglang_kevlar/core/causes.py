@@ -13,7 +13,7 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
+from sglang_kevlar.core.evidence import BlameVerdict, Diagnosis, FailureFacts
 
 
 class Symptom(StrEnum):
@@ -54,7 +54,7 @@ def with_culprit(diagnosis: Diagnosis | None, cause: str) -> str:
     """The cause of an epoch's end, for operators."""
     if diagnosis is None:
         return cause
-    culprit = f"the feature {diagnosis.feature}" if diagnosis.verdict is Verdict.FEATURE else "a GPU"
+    culprit = f"the feature {diagnosis.feature}" if diagnosis.verdict is BlameVerdict.FEATURE else "a GPU"
     return f"{culprit} has failed: {cause}"
 
 
@@ -118,7 +118,7 @@ def facts_of(error: BaseException, text: str) -> FailureFacts:
     return FailureFacts(
         exception=type(error).__name__,
         place="" if is_gpu_error(text) or not places else places[-1],
-        diagnosis=Diagnosis(Verdict.DEVICE) if is_hardware else None,
+        diagnosis=Diagnosis(BlameVerdict.DEVICE) if is_hardware else None,
         is_out_of_memory=is_out_of_memory(text),
         is_injected=isinstance(error, InjectedError),
         needs_new_launch=any(isinstance(each, OutdatedLaunchError) for each in with_causes(error)),
@@ -139,5 +139,5 @@ def with_last_words(facts: FailureFacts, last_words: str, has_served: bool) -> F
     if may_quote_client:
         return facts
     if re.search(_DEVICE_ERROR, last_words):
-        return replace(facts, diagnosis=Diagnosis(Verdict.DEVICE), has_lost_peer=False)
+        return replace(facts, diagnosis=Diagnosis(BlameVerdict.DEVICE), has_lost_peer=False)
     return replace(facts, has_lost_peer=facts.has_lost_peer or kind_of_error(last_words) is ErrorKind.PEER_LOSS)

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.blame import OVERLAP_S, Conviction, Judge, Standing
+from sglang_kevlar.core.blame import OVERLAP_S, PoisonDetector, PoisonRefusal, SuspectState
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.context_limits import with_context
 from sglang_kevlar.core.eligibility import Eligibility
@@ -90,8 +90,8 @@ class Dispatcher(Generic[RequestT]):
     def __post_init__(self) -> None:
         #: has the same keys as the journal
         self.in_flight: dict[str, RequestT] = {}
-        self.judge = Judge(self.args, self.journal, self.groups.served_s)
-        self.trials = SuspectTrials(self.judge)
+        self.detector = PoisonDetector(self.args, self.journal, self.groups.served_s)
+        self.trials = SuspectTrials(self.detector)
         self.eligibility = Eligibility(self.journal, self.groups, self.trials)
         self.waiting = WaitingRequests(
             self.args, self.in_flight, self.groups, self.eligibility, self.trials, self.all_have_resumed
@@ -163,8 +163,8 @@ class Dispatcher(Generic[RequestT]):
             self._admit(request)
 
     def _admit(self, request: RequestT) -> None:
-        self.judge.on_arrival(request)
-        if self.judge.standing(request) is not Standing.FREE:
+        self.detector.on_arrival(request)
+        if self.detector.standing(request) is not SuspectState.FREE:
             self._hold_accepted(request)
             self.events.held(request.entry.rid)
             asyncio.get_running_loop().call_soon(self.pump)
@@ -253,31 +253,31 @@ class Dispatcher(Generic[RequestT]):
     # ---- suspects ------------------------------------------------------------------------------------------------
 
     def _as_known_poison(self, request: RequestT) -> Failure | None:
-        told = self.judge.convicted.find(request.digest)
+        told = self.detector.refused.find(request.digest)
         if told is None:
             return None
         again = f"request {request.entry.rid} is not tried, because an equal one ended a worker group. {told}"
         return Failure(500, again, "poison")
 
-    def convict(self, conviction: Conviction | None) -> None:
+    def refuse_poison(self, refusal: PoisonRefusal | None) -> None:
         """Refuse a poison request, if one was found. Its client may have left."""
-        if conviction is None:
+        if refusal is None:
             return
-        request, failure, epochs = conviction
+        request, failure, epochs = refusal
         for hook in self.hooks:
             hook.on_poison(request.digest(), failure.message, epochs)
         if self.in_flight.get(request.entry.rid) is request:
             self.refuse(self.in_flight[request.entry.rid], failure)
 
     def follow_verdicts(self) -> None:
-        """Refuse the convicted, free the held suspects that are cleared, and hold back those that need a trial."""
+        """Refuse poison requests, free the held suspects that are cleared, and hold back those that need a trial."""
         has_lender = self.groups.borrowing.may_give_second_opinion
-        for conviction in self.judge.take_convictions(clock.monotonic(), self._may_be_outage, has_lender):
-            self.convict(conviction)
+        for refusal in self.detector.take_refusals(clock.monotonic(), self._may_be_outage, has_lender):
+            self.refuse_poison(refusal)
         self.waiting.requeue(self.trials.review())
-        for victim, failure in self.judge.cases.take_victims():
-            rid = victim.entry.rid
-            if rid in self.waiting and self.in_flight[rid] is victim and not self.eligibility.is_served(victim):
+        for cleared, failure in self.detector.pending.take_cleared():
+            rid = cleared.entry.rid
+            if rid in self.waiting and self.in_flight[rid] is cleared and not self.eligibility.is_served(cleared):
                 self.refuse(self.in_flight[rid], failure)
 
     def _may_be_outage(self, lost_for_s: float) -> bool:
@@ -291,7 +291,7 @@ class Dispatcher(Generic[RequestT]):
     def _clear_group_for(self, request: RequestT) -> int:
         """Take the other requests off the group on which this suspect disturbs the fewest. Returns that group."""
         candidates = list(self.eligibility.candidates(request).values())
-        # A crash during the probation after a reset convicts nobody, so the trial would have to be repeated.
+        # A crash during the probation after a reset is blamed on no request, so the trial would have to be repeated.
         conclusive = [load for load in candidates if not load.lifecycle.worn_s(clock.monotonic())]
         load = min(conclusive or candidates, key=lambda load: load.all_requests)
         for other in filter(self._may_give_way, self.requests_on(load.lifecycle.group, load.lifecycle.epoch)):
@@ -338,11 +338,11 @@ class Dispatcher(Generic[RequestT]):
         """Whether every migrated request, except suspects, has had a token from its new group."""
         requests = (self.in_flight[rid] for rid in self.redirected)
         silent = (each for each in requests if each.entry.attempt is not None and not each.entry.had_token)
-        return all(self.judge.standing(request) is not Standing.FREE for request in silent)
+        return all(self.detector.standing(request) is not SuspectState.FREE for request in silent)
 
     def may_run_suspect(self) -> bool:
         """Whether a migrated request with a streak runs, or may be sent to a group at any moment."""
-        suspects = filter(self.judge.has_streak, (self.in_flight[rid] for rid in self.redirected))
+        suspects = filter(self.detector.has_streak, (self.in_flight[rid] for rid in self.redirected))
         return any(each.entry.attempt is not None or self.eligibility.candidates(each) for each in suspects)
 
     # ---- waiting requests ----------------------------------------------------------------------------------------
@@ -410,7 +410,7 @@ class Dispatcher(Generic[RequestT]):
         if refusal is not None:
             self.refuse(request, refusal)
             return
-        if self.trials.standing(entry.rid) is Standing.NEEDS_ISOLATION:
+        if self.trials.standing(entry.rid) is SuspectState.NEEDS_ISOLATION:
             group = self._clear_group_for(request)
         elif group is None:
             group = self._choose(request)
@@ -423,7 +423,7 @@ class Dispatcher(Generic[RequestT]):
         self.trials.poll(clock.monotonic())
         self.follow_verdicts()
         self._make_room_for_trial()
-        self.judge.limits.lift_due()
+        self.detector.limits.lift_due()
         if self.groups.limits_may_lapse:
             self.follow_limits()
         for request in self.waiting.take_to_start_again():
@@ -551,8 +551,8 @@ class Dispatcher(Generic[RequestT]):
             self._drop_output(request)
         is_served = self.eligibility.is_served(request)
         # While a group serves, `dispatch_held` checks for refusals instead, because it splits that work into portions.
-        is_judged_later = is_served or self.judge.standing(request) is Standing.ACCUSED
-        refusal = None if is_judged_later else self.journal.refusal(entry)
+        is_decided_later = is_served or self.detector.standing(request) is SuspectState.AWAITS_VERDICT
+        refusal = None if is_decided_later else self.journal.refusal(entry)
         if refusal is not None:
             self.refuse(request, refusal)
             return
@@ -673,7 +673,7 @@ class Dispatcher(Generic[RequestT]):
         if entry.redirects and request.delivered_tokens and not channel.reports_progress:
             self.waiting.reservations.stream_waits(channel.lifecycle, request.priority)
         if entry.strikes:
-            self.judge.limits.on_dispatch(channel.lifecycle, [strike.incident for strike in entry.strikes])
+            self.detector.limits.on_dispatch(channel.lifecycle, [strike.incident for strike in entry.strikes])
         try:
             message = request.for_attempt(attempt, channel.remote)
             for hook in () if request.is_relayed else self.hooks:
@@ -813,7 +813,7 @@ class Dispatcher(Generic[RequestT]):
         if entry.attempt is not None:
             self._uncount(request, has_ended=True)
             if entry.had_token and refusal is None:
-                self.judge.on_success(request)
+                self.detector.on_success(request)
             # Relay mode counts no tokens of a response that is not streamed.
             if request.delivered_tokens and not request.is_probe:
                 self.groups.router.traffic.output_tokens.add(request.delivered_tokens)
@@ -830,7 +830,7 @@ class Dispatcher(Generic[RequestT]):
         self.events.gone(entry.rid, is_aborted=request.abort_requested)
 
     def _pass_on_strikes(self, request: RequestT) -> None:
-        retry = self.judge.on_unfinished(request, self.in_flight.values())
+        retry = self.detector.on_unfinished(request, self.in_flight.values())
         if retry is not None and retry.entry.rid in self.waiting:
             self.trials.hold(retry)
             self.waiting.requeue([retry.entry.rid])

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
 from sglang_kevlar.core.group_lifecycle import REMOVED, DrainOwner, GroupLifecycle
@@ -120,7 +120,7 @@ class Drainer:
         """For an external worker that holds its requests through a restart, and resumes all of them itself.
 
         Returns False if ending the epoch would fail no request. Otherwise the other requests migrate here, and the
-        caller has to leave the epoch alone. Those with a streak stay too, because no crash would ever convict them.
+        caller has to leave the epoch alone. Those with a streak stay too, because no crash could be blamed on them.
         """
         async with self.lock:
             channel, dispatcher = self.groups.channels.get(lifecycle.group), self.dispatcher
@@ -128,9 +128,9 @@ class Drainer:
             resumable = [each for each in requests if self._survives_loss(each)]
             if channel is None or len(resumable) == len(requests):
                 return False
-            going = [each for each in resumable if self._has_target(each) and not dispatcher.judge.has_streak(each)]
+            going = [each for each in resumable if self._has_target(each) and not dispatcher.detector.has_streak(each)]
             if going and not lifecycle.serves:
-                dispatcher.judge.on_relief(lifecycle.group, lifecycle.epoch, going, clock.monotonic())
+                dispatcher.detector.on_relief(lifecycle.group, lifecycle.epoch, going, clock.monotonic())
                 self._migrate(channel, dict.fromkeys(going), cause, "report")
             return True
 
@@ -174,7 +174,7 @@ class Drainer:
             reports_starts = self.groups.channel(entry.attempt.group).reports_progress
             has_resumed = entry.started if reports_starts else entry.had_token
             may_return = eligibility.origin_of(request) is origin and eligibility.may_move(request)
-            if may_return and not has_resumed and dispatcher.judge.standing(request) is Standing.FREE:
+            if may_return and not has_resumed and dispatcher.detector.standing(request) is SuspectState.FREE:
                 dispatcher.relocate(request, Cause.QUEUE_MOVE, origin.group)
 
     def _targets(self, requests: list[InFlight]) -> dict[InFlight, int | None]:
@@ -193,7 +193,7 @@ class Drainer:
         dispatcher, events = self.dispatcher, self.dispatcher.events
         leavers = sorted(targets, key=lambda each: -each.entry.context_tokens)  # the longest go first, as after a loss
         if channel.lifecycle.is_stalled:
-            dispatcher.judge.on_relief(
+            dispatcher.detector.on_relief(
                 channel.group, channel.epoch, leavers, self._relief_of(channel).stall.certain_since
             )
         rids = [request.entry.rid for request in leavers]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 
-from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.context_limits import ContextNeed, with_context
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
@@ -62,7 +62,9 @@ class Eligibility:
 
     def needs_second_opinion(self, request: InFlight) -> bool:
         """Whether only a borrowed group may get this held request."""
-        return bool(request.entry.strikes) and self.trials.standing(request.entry.rid) is Standing.NEEDS_SECOND_OPINION
+        return (
+            bool(request.entry.strikes) and self.trials.standing(request.entry.rid) is SuspectState.NEEDS_SECOND_OPINION
+        )
 
     def weights_for(self, entry: Entry) -> WeightsName:
         """The name of the weights that a group must have to run this request."""

@@ -1,6 +1,6 @@
 """What is known about failures: the incidents of groups, and the strikes of the requests that were in them.
 
-`core.blame` adds to these records, and draws its verdicts from them.
+`core.blame` adds to this evidence, and draws its verdicts from them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Literal
 
 import msgspec
 
-from sglang_kevlar.core.batch_sizes import BatchRecord
+from sglang_kevlar.core.batch_sizes import LastBatches
 from sglang_kevlar.core.failure import Failure
 
 #: a group and one of its epochs
@@ -26,7 +26,7 @@ def site_of(process: str) -> Site:
     return "detokenizer" if process == "detokenizer" else "rank"
 
 
-class Verdict(StrEnum):
+class BlameVerdict(StrEnum):
     """Who is to blame for an incident."""
 
     #: not known yet, so the requests that the group ran are suspects
@@ -48,13 +48,13 @@ class Verdict(StrEnum):
 class Diagnosis(msgspec.Struct, frozen=True):
     """The part of a group that has certainly failed."""
 
-    #: `Verdict.FEATURE` or `Verdict.DEVICE`
-    verdict: Verdict
+    #: `BlameVerdict.FEATURE` or `BlameVerdict.DEVICE`
+    verdict: BlameVerdict
     feature: str = ""
 
 
 class FailureFacts(msgspec.Struct, frozen=True):
-    """The record of an epoch's end. Blame, the reset and device failover decide by it, and read no text.
+    """The facts of an epoch's end. Blame, the reset and device failover decide by them, and read no text.
 
     The group's supervisor assembles it once (`runtime.monitor.failure_watch`). The defaults stand for a host that
     tells nothing.
@@ -63,7 +63,7 @@ class FailureFacts(msgspec.Struct, frozen=True):
     site: Site = "rank"
     #: whether the cause is certainly outside the group: a signal that is not the OOM killer's, or the network
     is_from_outside: bool = False
-    batch: BatchRecord | None = None
+    batch: LastBatches | None = None
     #: the type of a rank's exception; empty if no rank has raised one of its own
     exception: str = ""
     #: The module and line that have raised it. Empty for a GPU's error, which surfaces in whichever code runs next.
@@ -99,10 +99,10 @@ class FailureFacts(msgspec.Struct, frozen=True):
 
     @property
     def is_hardware(self) -> bool:
-        return self.diagnosis is not None and self.diagnosis.verdict is Verdict.DEVICE
+        return self.diagnosis is not None and self.diagnosis.verdict is BlameVerdict.DEVICE
 
     @property
-    def is_worn(self) -> bool:
+    def was_recently_reset(self) -> bool:
         """Whether a rank has failed so soon after a reset that the reset may be the cause."""
         return self.was_reset and bool(self.probation_s) and self.site == "rank"  # the detokenizer is a new process
 
@@ -125,7 +125,7 @@ class Incident:
 
     group: int
     epoch: int
-    verdict: Verdict = Verdict.OPEN
+    verdict: BlameVerdict = BlameVerdict.OPEN
     facts: FailureFacts = field(default_factory=FailureFacts)
     #: monotonic time by which the failure had certainly begun
     began_at: float = 0.0
@@ -186,7 +186,7 @@ class Strike:
     #: whether a canary had run well in this epoch, after the request's previous failure
     follows_canary: bool = False
     #: If this server holds the incident against this request alone: what its client is told once that is proven.
-    charge: Failure | None = None
+    refusal: Failure | None = None
     #: how many tokens beyond ``tokens`` its group may have generated
     max_unreported_tokens: int = 0
 
@@ -198,12 +198,12 @@ class Strike:
     @property
     def is_open(self) -> bool:
         """Whether the request may yet be found to have caused the incident."""
-        is_identified = self.charge is not None and self.incident.identified is not None
-        return self.incident.verdict is (Verdict.REQUEST if is_identified else Verdict.OPEN)
+        is_identified = self.refusal is not None and self.incident.identified is not None
+        return self.incident.verdict is (BlameVerdict.REQUEST if is_identified else BlameVerdict.OPEN)
 
     @property
     def is_evidence(self) -> bool:
-        return self.is_open and (self.stage is not Stage.ABSENT or self.charge is not None)
+        return self.is_open and (self.stage is not Stage.ABSENT or self.refusal is not None)
 
     @property
     def is_before_token(self) -> bool:
@@ -212,5 +212,5 @@ class Strike:
     @property
     def is_refunded(self) -> bool:
         """Whether the request gets this failover back."""
-        is_explained = self.incident.verdict in (Verdict.REQUEST, Verdict.LOAD)
-        return self.is_counted and (is_explained or self.incident.is_common or self.incident.facts.is_worn)
+        is_explained = self.incident.verdict in (BlameVerdict.REQUEST, BlameVerdict.LOAD)
+        return self.is_counted and (is_explained or self.incident.is_common or self.incident.facts.was_recently_reset)

@@ -167,7 +167,7 @@ class Failover(ABC, Generic[RequestT]):
                 logger.warning("%s is suspect: %s; others are preferred", channel.lifecycle, event.why)
             elif isinstance(event, GroupTrusted):
                 logger.info("%s is trusted again", channel.lifecycle)
-                self.dispatcher.judge.on_recovery(event.group, event.epoch)
+                self.dispatcher.detector.on_recovery(event.group, event.epoch)
             self.route()
 
     def route(self) -> None:
@@ -274,7 +274,9 @@ class Failover(ABC, Generic[RequestT]):
             await self.handle_message(channel, message)
         self.groups.close(channel, left=event.kind == "left")
         requests = self.dispatcher.requests_on(event.group, event.epoch)
-        self.dispatcher.judge.on_loss(event, lifecycle, requests, clock.monotonic())  # before the fence ends attempts
+        self.dispatcher.detector.on_loss(
+            event, lifecycle, requests, clock.monotonic()
+        )  # before the fence ends attempts
         self._clients.group_lost(event.group, event.epoch)
         for hook in self.hooks:
             hook.on_group_lost(event.group, event.epoch)
@@ -292,7 +294,7 @@ class Failover(ABC, Generic[RequestT]):
             await self.handle_message(channel, message)
         self.groups.close(channel)
         if requests := self.dispatcher.requests_on(event.group, event.epoch):
-            self.dispatcher.judge.on_loss(event, channel.lifecycle, requests, clock.monotonic())
+            self.dispatcher.detector.on_loss(event, channel.lifecycle, requests, clock.monotonic())
             self.groups.borrowing.on_lender_lost(channel.lifecycle, requests)
             # Without the loan the request would have kept this failover. `Borrowing` bounds such losses.
             entries = self.journal.fence(event.group, event.epoch, counted=False)

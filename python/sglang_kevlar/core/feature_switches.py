@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
-from sglang_kevlar.core.evidence import Incident, Verdict
+from sglang_kevlar.core.evidence import BlameVerdict, Incident
 from sglang_kevlar.core.recovery import RESET
 
 #: the features with which a resumed request reuses KV
@@ -75,7 +75,7 @@ DISTRUSTED = Switch("checking", reason="an audit has found corruption")
 
 class SwitchBoard:
     def __init__(self, is_unexplained: Callable[[Sequence[Incident]], bool]) -> None:
-        """``is_unexplained``: the verdict of `blame.Judge` on a group's last crashes."""
+        """``is_unexplained``: the verdict of `blame.PoisonDetector` on a group's last crashes."""
         self._is_unexplained = is_unexplained
         #: by group: what it has reported, and what it was ordered since
         self.switches: dict[int, dict[str, Switch]] = {}
@@ -107,7 +107,12 @@ class SwitchBoard:
         if diagnosis is not None and (feature := diagnosis.feature):
             self.switches[group][feature] = Switch("off", "crash", cause)
             self._confirm(feature)
-        elif incident.verdict in (Verdict.OPEN, Verdict.REPLICA, Verdict.REQUEST, Verdict.LOAD):  # it may be revised
+        elif incident.verdict in (
+            BlameVerdict.OPEN,
+            BlameVerdict.REPLICA,
+            BlameVerdict.REQUEST,
+            BlameVerdict.LOAD,
+        ):  # it may be revised
             self._crashes[group].append(incident)
 
     def forget(self, group: int) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 
@@ -61,9 +61,9 @@ class ReplicaOutage:
         return self._since is not None and now - self._since >= GIVE_BACK_AFTER_S
 
 
-def stays_as_suspect(standing: Standing) -> bool:
-    """Whether a request waits for its trial here. On another server it would begin with a clean record."""
-    return standing not in (Standing.FREE, Standing.PACED)
+def stays_as_suspect(standing: SuspectState) -> bool:
+    """Whether a request waits for its trial here. On another server it would begin without strikes."""
+    return standing not in (SuspectState.FREE, SuspectState.PACED)
 
 
 def as_told_to_routers(failure: Failure) -> Failure:

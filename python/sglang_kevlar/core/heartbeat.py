@@ -20,7 +20,7 @@ MAGIC = 0x4B45564C
 #: magic, sequence, and the fields of `Heartbeat`
 LAYOUT = struct.Struct("<IIIIQQQd?d?")
 WAITS_FOR_DEVICE_OFFSET = struct.calcsize("<IIIIQQQd")
-#: The `BatchRecord` of a rank: whether there is one, and its five values. It is read only when the rank has failed.
+#: The `LastBatches` of a rank: whether there is one, and its five values. It is read only when the rank has failed.
 BATCHES_LAYOUT, BATCHES_OFFSET = struct.Struct("<?IIII?"), 256
 #: The `FailureFacts` of a rank's exception: their length in bytes, and then the facts as msgpack.
 FACTS_LAYOUT, FACTS_OFFSET = struct.Struct("<H"), 512

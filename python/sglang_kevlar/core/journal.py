@@ -18,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from sglang_kevlar.core.evidence import Strike, Verdict
+from sglang_kevlar.core.evidence import BlameVerdict, Strike
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.marks import Mark, Marks
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
@@ -405,7 +405,7 @@ class Journal:
         rid = entry.rid
         if self.attempts_left(entry) < 0:
             moved = f"request {rid}: moved {self._args.max_redirects} times, the limit"
-            if any(strike.incident.verdict is Verdict.REPLICA for strike in entry.strikes):
+            if any(strike.incident.verdict is BlameVerdict.REPLICA for strike in entry.strikes):
                 return Failure(503, f"{moved}, on a faulty replica: try another server", "no_group", RETRY_AFTER_S)
             return Failure(500, moved, "redirect_limit")
         if self.is_migratable(entry):

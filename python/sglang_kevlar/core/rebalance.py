@@ -20,7 +20,7 @@ from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.capacity import Capacity
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import DISPATCH_TOKENS_PER_ITERATION, REQUEST_COST, Dispatcher
@@ -252,7 +252,7 @@ class Rebalancer:
 
     def _may_leave(self, queued: Queued) -> bool:
         request = queued.request
-        is_suspect = self._dispatcher.judge.standing(request) is not Standing.FREE
+        is_suspect = self._dispatcher.detector.standing(request) is not SuspectState.FREE
         if request.is_probe or request.is_on_retry or is_suspect or request.priority == NEVER_QUEUED:
             return False
         if queued.load is None:

@@ -2,7 +2,7 @@
 
 The stall may end by itself, and one of the requests may have caused it. So these rules bound the harm of a move:
 
-* A request that may be the cause stays (`Judge.may_be_relieved`).
+* A request that may be the cause stays (`PoisonDetector.may_be_relieved`).
 * A request that would lose something waits longer (`_patience_s`).
 * Each group gets less prefill time than the stall has lasted.
 * A group that has been quiet itself takes nothing, because it may pause for the same reason.
@@ -95,7 +95,7 @@ class StallRelief:
 
     def may_leave(self, request: InFlight) -> bool:
         is_movable = not request.is_probe and self._dispatcher.eligibility.may_move(request)
-        return is_movable and self._dispatcher.judge.may_be_relieved(request, self.stall)
+        return is_movable and self._dispatcher.detector.may_be_relieved(request, self.stall)
 
     def _target_for(self, request: InFlight, healthy: dict[int, GroupLoad], stalled_s: float) -> GroupLoad | None:
         eligibility = self._dispatcher.eligibility

@@ -7,13 +7,13 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from sglang_kevlar.core.blame import Judge, Standing
+from sglang_kevlar.core.blame import PoisonDetector, SuspectState
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.in_flight import InFlight
 
 logger = logging.getLogger(__name__)
 
-#: how long a request with `Standing.PACED` waits at most; after one failure the cause is mostly something else
+#: how long a request with `SuspectState.PACED` waits at most; after one failure the cause is mostly something else
 MAX_PACED_WAIT_S = 1.0
 #: A trial ends when its request has started, and has then shown no progress for this long plus twice the time after
 #: which it failed before. Its client may not be reading.
@@ -49,11 +49,11 @@ class Trial:
 class SuspectTrials:
     """The suspects in the hold queue, and those that are being tried. Other requests pass them."""
 
-    def __init__(self, judge: Judge) -> None:
-        self._judge = judge
+    def __init__(self, detector: PoisonDetector) -> None:
+        self._detector = detector
         self.lock = TrialLock()
         #: the standing of each held suspect, as of `hold` or `review`
-        self._held: dict[str, tuple[InFlight, Standing]] = {}
+        self._held: dict[str, tuple[InFlight, SuspectState]] = {}
         #: since when the paced requests could have been dispatched; None until a group could take one
         self._paced_since: float | None = None
         #: the paced request that went last
@@ -94,24 +94,24 @@ class SuspectTrials:
         is_unstarted = trial is not None and trial.request.entry.attempt is not None and not trial.request.entry.started
         return trial if is_unstarted else None
 
-    def standing(self, rid: str) -> Standing:
+    def standing(self, rid: str) -> SuspectState:
         """That of a held request."""
-        return self._held[rid][1] if rid in self._held else Standing.FREE
+        return self._held[rid][1] if rid in self._held else SuspectState.FREE
 
     def needs_canary(self, request: InFlight) -> bool:
-        return self._judge.needs_canary(request)
+        return self._detector.needs_canary(request)
 
     def awaits_canary(self, request: InFlight, lifecycle: GroupLifecycle) -> bool:
-        return self._judge.awaits_canary(request, lifecycle)
+        return self._detector.awaits_canary(request, lifecycle)
 
     def hold(self, request: InFlight) -> None:
         """The request is about to be held, or is held and has inherited strikes."""
         request.tried_until = -math.inf
         if self._trial is not None and self._trial.request is request:
             self._trial = None
-        if (standing := self._judge.standing(request)) is not Standing.FREE:
+        if (standing := self._detector.standing(request)) is not SuspectState.FREE:
             self._held[request.entry.rid] = request, standing
-        if standing is Standing.PACED:
+        if standing is SuspectState.PACED:
             self._paced_since = None
 
     def remove(self, rid: str) -> None:
@@ -122,17 +122,17 @@ class SuspectTrials:
         """Follow new verdicts. Returns the held requests whose standing has changed."""
         changed = []
         for rid, (request, before) in list(self._held.items()):
-            if (standing := self._judge.standing(request)) is not before:
+            if (standing := self._detector.standing(request)) is not before:
                 changed.append(rid)
                 self.remove(rid)
-                if standing is not Standing.FREE:
+                if standing is not SuspectState.FREE:
                     self._held[rid] = request, standing
         return changed
 
     def may_dispatch(self, rid: str, now: float, streams_have_resumed: Callable[[], bool]) -> bool:
         """Whether a held request may go now. Ask only while a group could take it."""
         standing = self.standing(rid)
-        if standing is Standing.PACED:
+        if standing is SuspectState.PACED:
             # If the wait had begun before a group came back, all suspects would go there at once.
             self._paced_since = now if self._paced_since is None else self._paced_since
             if now - self._paced_since > MAX_PACED_WAIT_S:
@@ -141,15 +141,15 @@ class SuspectTrials:
             return (paced is None or paced.attempt is None or paced.had_token) and streams_have_resumed()
         if standing.is_tried:
             return self._trial is None and self.lock.acquire()
-        return standing in (Standing.FREE, Standing.NEEDS_SECOND_OPINION)
+        return standing in (SuspectState.FREE, SuspectState.NEEDS_SECOND_OPINION)
 
     def begin(self, request: InFlight) -> None:
         """A held request is about to be dispatched."""
         standing = self.standing(request.entry.rid)
-        if standing is Standing.PACED:
+        if standing is SuspectState.PACED:
             self._paced = request
         elif standing.is_tried:
-            self._trial = Trial(request, is_isolated=standing is Standing.NEEDS_ISOLATION)
+            self._trial = Trial(request, is_isolated=standing is SuspectState.NEEDS_ISOLATION)
             request.tried_until = math.inf
             how = "alone on its worker group" if self._trial.is_isolated else "while no other suspect runs"
             logger.info("Request %r is suspected of failures, and is tried %s.", request.entry.rid, how)
@@ -167,15 +167,15 @@ class SuspectTrials:
         """Let the next suspect be tried. This one stays on its group."""
         self._trial = None
         trial.request.tried_until = now
-        self._judge.on_trial_over(trial.request)
+        self._detector.on_trial_over(trial.request)
 
     def _is_over(self, trial: Trial, now: float) -> bool:
         request, entry = trial.request, trial.request.entry
-        if entry.attempt is None or not self._judge.standing(request).is_tried:
+        if entry.attempt is None or not self._detector.standing(request).is_tried:
             return True
         if entry.started and trial.tokens != request.delivered_tokens:
             trial.tokens = request.delivered_tokens
             trial.progressed_at = now
         # A request that shows no output has no client to wait for.
         grace_s = 0.0 if entry.is_progress_presumed else MAX_SILENT_TRIAL_S
-        return now - trial.progressed_at > grace_s + 2 * self._judge.longest_run_s(request)
+        return now - trial.progressed_at > grace_s + 2 * self._detector.longest_run_s(request)

@@ -9,7 +9,7 @@ from functools import cache
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.admission import Held, HoldQueue
-from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.eligibility import Eligibility
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
@@ -152,7 +152,7 @@ class WaitingRequests:
             return reason is None
 
         def may_be_isolated(rid: str) -> bool:
-            return self._trials.standing(rid) is Standing.NEEDS_ISOLATION and may_go(rid)
+            return self._trials.standing(rid) is SuspectState.NEEDS_ISOLATION and may_go(rid)
 
         while self._groups.router.any_serves() or self._groups.borrowed:
             # A group that has just started is empty, so that a trial alone on it disturbs no running request.
@@ -214,8 +214,8 @@ class WaitingRequests:
         now = clock.monotonic()
         incident = request.entry.strikes[-1].incident
         loads = self._eligibility.candidates(request).values()
-        # A worn group returns with new processes. A crash of another worn one would again convict nobody.
-        is_futile = incident.facts.is_worn and all(load.lifecycle.worn_s(now) for load in loads)
+        # A recently reset group returns with new processes. A crash of another such group would again prove nothing.
+        is_futile = incident.facts.was_recently_reset and all(load.lifecycle.worn_s(now) for load in loads)
         if not is_futile and not self._risks_last_group(request):
             return False
         is_overdue = now - (incident.lost_at or now) >= self.queue.timeout_s
@@ -225,7 +225,7 @@ class WaitingRequests:
         """Whether a trial would run on the only serving group, which other requests need."""
         load, *others = self._eligibility.candidates(request).values()
         # An isolated trial goes before the waiting streams, which would then wait for one more restart.
-        is_isolated = self._trials.standing(request.entry.rid) is Standing.NEEDS_ISOLATION
+        is_isolated = self._trials.standing(request.entry.rid) is SuspectState.NEEDS_ISOLATION
         is_needed = bool(load.all_requests) or (is_isolated and len(self) > len(self._trials))
         return is_needed and not others
 

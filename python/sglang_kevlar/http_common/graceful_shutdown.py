@@ -36,7 +36,7 @@ class ShutdownHooks(Protocol):
 
     def count_draining(self) -> int: ...
 
-    def hand_over(self) -> Sequence[str]: ...
+    def release_requests(self) -> Sequence[str]: ...
 
     async def end_drain(self) -> None: ...
 
@@ -92,7 +92,7 @@ class GracefulShutdown:
     failure: Failure = field(default=SHUTTING_DOWN, init=False)
     _unread_bytes: list[int] = field(default_factory=list, init=False)
     #: ids of the requests that other frontends resume
-    _handed_over: set[str] = field(default_factory=set, init=False)
+    _released: set[str] = field(default_factory=set, init=False)
 
     async def end(self, is_cut: Callable[[], bool] = lambda: False) -> None:
         """Return once all requests have finished. Those that exceed the drain timeout fail with an error that says so.
@@ -124,7 +124,7 @@ class GracefulShutdown:
                 logger.error("Failing the remaining requests: %s", cause)
             await self._cut(self.failure if cause else self._unfinished(is_cut()))
             await self._ended_before(DrainDeadline(FINAL_RESPONSES_TIMEOUT_S / 2))
-        self._hand_over()
+        self._release_requests()
         for plugin in self.plugins:
             await plugin.end_drain()
 
@@ -184,14 +184,14 @@ class GracefulShutdown:
         return Failure(503, why, "shutdown", RETRY_AFTER_S)
 
     async def _cut(self, failure: Failure) -> None:
-        self._hand_over()
+        self._release_requests()
         for relayed in self.relayed:
             relayed.cut(failure)
-        await self.failover.refuse_running(lambda entry: entry.rid not in self._handed_over, failure)
+        await self.failover.refuse_running(lambda entry: entry.rid not in self._released, failure)
 
-    def _hand_over(self) -> None:
+    def _release_requests(self) -> None:
         """Stop computing the requests that other frontends resume."""
         for plugin in self.plugins:
-            for rid in plugin.hand_over():
+            for rid in plugin.release_requests():
                 self.failover.abort(self.failover.make_abort(rid=rid))
-                self._handed_over.add(rid)
+                self._released.add(rid)

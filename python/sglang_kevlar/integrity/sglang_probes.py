@@ -104,7 +104,7 @@ class SglangProbes(RequestHooks):
         running = self._running[rid] = _Running(channel, probe, asyncio.get_running_loop().create_future())
         try:
             self._groups.send(channel, request_for(rid, probe))
-            with self._dispatcher.judge.probing(channel.group, channel.epoch):
+            with self._dispatcher.detector.probing(channel.group, channel.epoch):
                 await asyncio.wait([running.ended], timeout=PROBE_TIMEOUT_S)
         except CannotSendError as error:
             running.ended.set_result(str(error))
@@ -151,7 +151,7 @@ class SglangProbes(RequestHooks):
         if reason is None:
             return
         if is_poison(reason):
-            self._dispatcher.judge.on_poison_elsewhere([(running.channel.group, running.channel.epoch)])
+            self._dispatcher.detector.on_poison_elsewhere([(running.channel.group, running.channel.epoch)])
         if is_non_finite(reason):
             running.ended.set_result(Scores([math.nan], cached_tokens=running.probe.scored_after))
         elif row is None or reason["type"] == "abort":

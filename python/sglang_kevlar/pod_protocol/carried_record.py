@@ -8,7 +8,7 @@ The router only carries the record, and never reads it.
    of the events that it has passed on, and are never behind. After `VOID_LINE`, the record is of no use.
 3. To resume, the router sends the request again with both headers, and with the lines in front of the body. It may
    change the `UNBOUND_FIELDS` of the body, and its JSON formatting. Any other change makes it a foreign request.
-4. The new server replays the record. Only if that gives the very events that the router has passed on does it begin a
+4. The new server restores the record. Only if that gives the very events that the router has passed on does it begin a
    stream, with the next event. Its lines continue the record. Otherwise it answers `REFUSED_STATUS` with
    `RESUME_HEADER`. Every other error is the endpoint's own, as for a new request.
 """

@@ -21,7 +21,7 @@ import msgspec
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.causes import ErrorKind, is_gpu_error, is_out_of_memory, kind_of_error
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import BlameVerdict
 from sglang_kevlar.core.feature_switches import DISTRUSTED
 from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.recovery import RESET, Obstacle
@@ -212,7 +212,7 @@ class ResetPlugin(RankPlugin):
 
     # --- it ends
 
-    def may_convict(self, trace: Trace) -> bool:
+    def may_blame_request(self, trace: Trace) -> bool:
         """In a worn process, only a fault counts that the process has also had before."""
         fault = trace.kind, trace.frames[-1]
         if clock.monotonic() < self._worn_until:
@@ -271,7 +271,7 @@ class ResetPlugin(RankPlugin):
         self._scheduler.close_epoch()
         traces = [] if self._crash is None else self._crash.traces
         paths = [(trace.kind.__name__, [(frame.file, frame.line) for frame in trace.frames]) for trace in traces]
-        verdict = Verdict.OPEN if self._crash is None else self._crash.verdict
+        verdict = BlameVerdict.OPEN if self._crash is None else self._crash.verdict
         place = self._scheduler.forward_ct, self._messages, verdict.name, paths
         self._send(msgspec.structs.replace(self._report, place=hashlib.sha256(repr(place).encode()).hexdigest()))
 
@@ -287,4 +287,4 @@ def _doubt_about(crash: Crash) -> Obstacle | None:
             return Obstacle("in_layers", "the exception was raised inside the model's layers")
         if is_in_lora([frame.file for frame in trace.frames]):
             return Obstacle("in_layers", "the exception was raised inside SGLang's LoRA code")
-    return Obstacle("feature", "an optional feature has failed") if crash.verdict is Verdict.FEATURE else None
+    return Obstacle("feature", "an optional feature has failed") if crash.verdict is BlameVerdict.FEATURE else None

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
+from sglang_kevlar.core.evidence import BlameVerdict, Diagnosis, FailureFacts
 from sglang_kevlar.core.feature_switches import Switch
 
 #: holds the last epoch that has ended, with its `FailureFacts`
@@ -67,4 +67,4 @@ class SwitchFiles:
     def diagnose(self, epoch: int) -> Diagnosis | None:
         """The feature that was switched off for ending this epoch."""
         blamed = (feature for feature, switch in self.read().items() if switch.is_off and switch.epoch == epoch)
-        return None if (feature := next(blamed, None)) is None else Diagnosis(Verdict.FEATURE, feature)
+        return None if (feature := next(blamed, None)) is None else Diagnosis(BlameVerdict.FEATURE, feature)

@@ -38,7 +38,7 @@ class CanarySender(RequestHooks):
         self._groups = failover.groups
         self._dispatcher = failover.dispatcher
         self._mark = failover.journal.mark
-        self._canaries = self._dispatcher.judge.cases.canaries = Canaries()
+        self._canaries = self._dispatcher.detector.pending.canaries = Canaries()
         #: by wire id
         self._sent: dict[str, _Sent] = {}
 

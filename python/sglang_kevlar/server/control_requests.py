@@ -33,7 +33,7 @@ from sglang.srt.managers.io_struct import (
 )
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import BlameVerdict
 from sglang_kevlar.core.failure import RETRY_AFTER_S, InvalidRequestError
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.weights_name import AT_START
@@ -79,7 +79,7 @@ _COLLECTIVES = (
 )
 #: Verdicts that clear a control request. The others do not: it may have broken a feature, left a batch too little
 #: memory, or caused the hang that made an operator restart the group.
-_CLEARING_VERDICTS = (Verdict.DEVICE, Verdict.REQUEST)
+_CLEARING_VERDICTS = (BlameVerdict.DEVICE, BlameVerdict.REQUEST)
 #: how often to check whether lost groups are back
 POLL_INTERVAL_S = 0.1
 #: SGLang's error message contains one of these if a failed update may have changed some or all of the weights.
@@ -219,7 +219,7 @@ class ControlRequests:
 
     def is_cleared(self, member: GroupEpoch, sent_at: float) -> bool:
         """Whether a request that was sent at this monotonic time cannot have caused the loss of a group."""
-        incident = self._failover.dispatcher.judge.incident(*member)
+        incident = self._failover.dispatcher.detector.incident(*member)
         has_other_cause = incident.facts.is_from_outside or incident.verdict in _CLEARING_VERDICTS
         return has_other_cause or incident.began_at < sent_at
 

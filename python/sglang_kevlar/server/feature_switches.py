@@ -44,7 +44,7 @@ class SwitchesPlugin(ServerPlugin):
         dispatcher = frontend.failover.dispatcher
         self._frontend = frontend
         self._board = SwitchBoard(
-            lambda crashes: dispatcher.judge.is_unexplained(crashes, dispatcher.in_flight.values())
+            lambda crashes: dispatcher.detector.is_unexplained(crashes, dispatcher.in_flight.values())
         )
         self._hooks = _Hooks(frontend, self._board, self._paths, self._has_doubtful_device)
         frontend.failover.hooks.append(self._hooks)
@@ -101,7 +101,7 @@ class _Hooks(RequestHooks):
         #: by group: the features that the log has reported as off
         self._logged: dict[int, frozenset[str]] = {}
         self._poll_at = 0.0
-        self._limits = frontend.failover.dispatcher.judge.limits
+        self._limits = frontend.failover.dispatcher.detector.limits
         #: by group: those of its last epoch, also while it is down
         self._batch_rules: dict[int, BatchRules] = {}
 
@@ -130,7 +130,7 @@ class _Hooks(RequestHooks):
         (lifecycle, since), entries = self._epochs.pop(group), self._failover.journal.running_on(group, epoch)
         for entry in entries:
             self._mark_approximate(entry, lifecycle, KV_REUSE)
-        incident = self._failover.dispatcher.judge.incident(group, epoch)
+        incident = self._failover.dispatcher.detector.incident(group, epoch)
         self._board.on_lost(incident, lifecycle.cause, clock.monotonic() - since)
         self._follow(lifecycle)
         self.send_all_orders()  # ahead of the requests that migrate

@@ -183,7 +183,7 @@ class _GiveBack(RequestHooks):
             yield from self._dispatcher.requests_on(channel.group, channel.epoch)
 
     def _is_suspect(self, request: SglangRequest) -> bool:
-        standing = self._dispatcher.judge.standing(request)
+        standing = self._dispatcher.detector.standing(request)
         return stays_as_suspect(standing) or self._failover.groups.borrowing.is_suspect(request)
 
     def _refuse_if_held(self, request: SglangRequest) -> None:

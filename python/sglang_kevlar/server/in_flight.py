@@ -54,8 +54,8 @@ class SglangRequest(InFlight):
         self.ignores_eos = bool(message.sampling_params.ignore_eos)
         #: the client's stream, if its tokens may bypass SGLang's endpoint
         self.fast_path = None if outcome is None else outcome.fast_path
-        #: writes the current attempt's tokens to ``fast_path``; None until the attempt's first output, and during a
-        #: text replay or an unsettled retry
+        #: writes the current attempt's tokens to ``fast_path``; None until the attempt's first output, and during
+        #: resent text or an unsettled retry
         self.writer: FastPathWriter | None = None
         #: when the current group scheduled the request (monotonic time)
         self.begun_at = 0.0
@@ -75,7 +75,7 @@ class SglangRequest(InFlight):
         self._journal_interval = journal_interval
         self._blocks: array[int] | None = None
         #: The text that the new group has sent again so far. None when that group has come to new text.
-        self._replayed: str | None = None
+        self._resent: str | None = None
 
     @property
     def blocks(self) -> array[int]:
@@ -117,16 +117,16 @@ class SglangRequest(InFlight):
         return frozenset((prompt,) if self.call is None else (prompt, self.call))
 
     @property
-    def replaying(self) -> bool:
+    def is_resending_text(self) -> bool:
         """Whether the new group is still sending text that the client has already."""
-        return self._replayed is not None
+        return self._resent is not None
 
     @property
     def may_start_again(self) -> bool:
         kept = None if self.outcome is None else self.outcome.kept
-        is_replayed = kept is not None and kept.is_replayed
+        is_restored = kept is not None and kept.is_restored
         entry = self.entry
-        return not (self.is_streamed or self.is_lent or is_replayed or entry.has_begun) and entry.bound_to is None
+        return not (self.is_streamed or self.is_lent or is_restored or entry.has_begun) and entry.bound_to is None
 
     def forget_output(self) -> None:
         super().forget_output()
@@ -138,7 +138,7 @@ class SglangRequest(InFlight):
     def for_attempt(self, attempt: Attempt, other_host: bool = False) -> TokenizedRequest:
         """A copy of the message for this attempt. The original stays unchanged for later attempts."""
         resume = self.entry.resume_state()
-        self._replayed = "" if resume is not None else None
+        self._resent = "" if resume is not None else None
         self.writer = None
         self.has_start_report = False
         self.recomputed_now = 0
@@ -177,17 +177,17 @@ class SglangRequest(InFlight):
         The detokenizer of the new group decodes a resumed request from its first token on, so it sends the earlier text
         again, in one or several parts. Raises TextMismatchError if that text differs from ``delivered``.
         """
-        if self._replayed is None:
+        if self._resent is None:
             return text
-        self._replayed += text
-        if len(self._replayed) < len(delivered):
-            if not delivered.startswith(self._replayed):
+        self._resent += text
+        if len(self._resent) < len(delivered):
+            if not delivered.startswith(self._resent):
                 raise TextMismatchError
             return ""
-        if not self._replayed.startswith(delivered):
+        if not self._resent.startswith(delivered):
             raise TextMismatchError
-        rest = self._replayed[len(delivered) :]
-        self._replayed = None
+        rest = self._resent[len(delivered) :]
+        self._resent = None
         return rest
 
 

@@ -32,7 +32,7 @@ class StreamProgress(Protocol):
         """The outputs that a lost frontend had recorded; None for a new request."""
 
     @property
-    def is_replayed(self) -> bool:
+    def is_restored(self) -> bool:
         """Whether a lost frontend had recorded any output, which the client may have got."""
 
     def forget_output(self) -> None:

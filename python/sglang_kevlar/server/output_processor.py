@@ -212,8 +212,8 @@ class OutputProcessor:
             stream.close()
         if not isinstance(batch, BatchEmbeddingOutput):
             self._journal_row(request, batch, i, now)
-        # The fast path would bypass `new_text` for replayed text, and `Retries` for the outputs of an unsettled retry.
-        needs_inspection = request.replaying or (request.retry is not None and not request.retry.settled)
+        # The fast path would bypass `new_text` for resent text, and `Retries` for the outputs of an unsettled retry.
+        needs_inspection = request.is_resending_text or (request.retry is not None and not request.retry.settled)
         if stream is not None and request.writer is None and not needs_inspection:
             request.writer = FastPathWriter(self._journal, request, stream, self.latency, self._clients.count_tokens)
         if batch.finished_reasons[i] is not None:
@@ -222,7 +222,7 @@ class OutputProcessor:
     def _journal_row(self, request: SglangRequest, batch: BatchOutput, i: int, now: float) -> None:
         """Raises TextMismatchError, see `SglangRequest.new_text`."""
         entry, tokens = request.entry, outputs_api.tokens(batch, i)
-        if isinstance(batch, BatchStrOutput) and request.replaying:
+        if isinstance(batch, BatchStrOutput) and request.is_resending_text:
             batch.output_strs[i] = request.new_text(batch.output_strs[i], self._clients.delivered_text(entry.rid))
         is_first, cached = not entry.delivered, entry.cached_tokens
         if is_first:
@@ -262,7 +262,7 @@ class OutputProcessor:
         entry, reason = request.entry, abort.finished_reason
         if is_poison(reason):
             failure = Failure(500, str(reason["message"]).replace(abort.rid, entry.rid), "poison")
-            self._dispatcher.convict(self._dispatcher.judge.on_identified(request, failure))
+            self._dispatcher.refuse_poison(self._dispatcher.detector.on_identified(request, failure))
         elif is_refused_resume(entry, reason):
             self._refuse(channel, request, reason)
         elif (other := self._group_with_adapter(channel, request, reason)) is not None:

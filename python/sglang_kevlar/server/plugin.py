@@ -266,7 +266,7 @@ class ServerPlugin:
         """How many requests of the feature's own the drain still has to wait for. Polled during the drain."""
         return 0
 
-    def hand_over(self) -> Sequence[str]:
+    def release_requests(self) -> Sequence[str]:
         """Give up the requests that another frontend can resume, and return their ids. The server aborts them.
 
         Called when the drain times out, and again when it ends.

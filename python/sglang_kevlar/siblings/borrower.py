@@ -19,9 +19,9 @@ from typing import Any
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_limits import may_be_load
 from sglang_kevlar.core.batch_sizes import FLOOR_REQUESTS, BatchSize
-from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.borrowing import Borrowing
-from sglang_kevlar.core.evidence import EpochId, Incident, Verdict
+from sglang_kevlar.core.evidence import BlameVerdict, EpochId, Incident
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import GroupLoad, Speed
@@ -34,17 +34,17 @@ from sglang_kevlar.core.queue_report import MAX_RESERVED_TOKENS
 from sglang_kevlar.core.stall_relief import StallRelief
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.observability.rare_log import RareLog
-from sglang_kevlar.siblings.protocol import Marks, Need, Return
+from sglang_kevlar.siblings.protocol import BorrowerNeed, Marks, Return
 from sglang_kevlar.siblings.source import NO_OFFER, Sibling, SiblingGroups
 
 logger = logging.getLogger(__name__)
 
 #: how long a sibling gets no request after it has returned one for lack of capacity
 FULL_BACKOFF_S = 1.0
-#: A request stays at home once it has been moved so often, or so many lenders have failed under it. It
+#: A request is lent no more once it has been moved so often, or so many lenders have failed under it. It
 #: may need what no offer shows, such as a slot for its adapter, and each return restarts its --hold-timeout.
 MAX_RETURNS, MAX_LOST_LENDERS = 12, 2
-#: Clients choose their requests' ids, and a `Need` is sent often. A loan with a longer id counts as having no home.
+#: Clients choose their requests' ids, and a `BorrowerNeed` is sent often. A loan with a longer id is not listed.
 MAX_LISTED_ID_CHARS = 512
 
 
@@ -68,7 +68,7 @@ class Borrower(Borrowing, RequestHooks):
         self._failover = failover
         self._groups = failover.groups
         self._dispatcher = failover.dispatcher
-        self._judge = failover.dispatcher.judge
+        self._detector = failover.dispatcher.detector
         self._source = source
         self._refusal = refusal
         self._kv_holder = kv_holder
@@ -104,7 +104,7 @@ class Borrower(Borrowing, RequestHooks):
     # ---- which request may go where --------------------------------------------------------------------------------
 
     def lenders_for(self, request: InFlight) -> Iterator[int]:
-        if self.stays_home(request) or self._refusal():
+        if self.is_unlendable(request) or self._refusal():
             return
         is_stream = bool(request.delivered_tokens)
         if not is_stream and self._would_delay_streams(request):
@@ -137,8 +137,8 @@ class Borrower(Borrowing, RequestHooks):
             if (stall := channel.lifecycle.watch.stall) is None:
                 continue
             for request in self._dispatcher.requests_on(channel.group, channel.epoch):
-                is_movable_stream = bool(request.delivered_tokens) and not self.stays_home(request)
-                if is_movable_stream and self._judge.may_be_relieved(request, stall):
+                is_movable_stream = bool(request.delivered_tokens) and not self.is_unlendable(request)
+                if is_movable_stream and self._detector.may_be_relieved(request, stall):
                     yield request
 
     def _fits(self, request: InFlight, sibling: Sibling) -> bool:
@@ -160,15 +160,15 @@ class Borrower(Borrowing, RequestHooks):
         there = [each for each in self._prefilling if _is_in_prefill(each) and each.attempt.group == sibling.id]
         return not there or sum(each.entry.context_tokens for each in (*there, request)) <= limit.prefill_tokens
 
-    def stays_home(self, request: InFlight) -> bool:
+    def is_unlendable(self, request: InFlight) -> bool:
         """Whether no sibling may get the request, whatever their capacity."""
         entry = request.entry
         cannot_return = entry.non_resumable_reason is not None or entry.bound_to is not None
         was_refused = any(lifecycle.known.is_borrowed for lifecycle in request.refused_by)
         if cannot_return or was_refused or request.is_probe or self._has_tried_too_often(request):
             return True
-        standing = self._judge.standing(request)
-        return standing.is_tried or standing is Standing.ACCUSED or bool(self._suspected_of(request))
+        standing = self._detector.standing(request)
+        return standing.is_tried or standing is SuspectState.AWAITS_VERDICT or bool(self._suspected_of(request))
 
     def _has_tried_too_often(self, request: InFlight) -> bool:
         entry, siblings = request.entry, self._source.table.groups
@@ -179,7 +179,7 @@ class Borrower(Borrowing, RequestHooks):
         """A request is not kept from its router for a server that has gone, unless it was in another failure too.
 
         If it has taken that whole server down, it would take this one down as well, and the router would then retry it
-        all the same. So holding it would only add this server to its victims.
+        all the same. So holding it would only crash this server too.
         """
         if not (of_lenders := self._suspected_of(request)):
             return False
@@ -189,7 +189,7 @@ class Borrower(Borrowing, RequestHooks):
     def _suspected_of(self, request: InFlight) -> list[Incident]:
         """The failures and stalls of lenders that the request, or another of its call, may have caused."""
         of_call = () if request.call is None else self._suspect_calls.get(request.call, ())
-        return [*(each for each in of_call if each.verdict is not Verdict.NOBODY), *self._open_incidents(request)]
+        return [*(each for each in of_call if each.verdict is not BlameVerdict.NOBODY), *self._open_incidents(request)]
 
     def _open_incidents(self, request: InFlight) -> list[Incident]:
         """The unexplained failures and stalls of lenders under this request."""
@@ -199,7 +199,7 @@ class Borrower(Borrowing, RequestHooks):
 
     def queue_key(self, request: InFlight) -> Hashable:
         """A request that fits no sibling must not hold up the smaller ones."""
-        if self.stays_home(request):
+        if self.is_unlendable(request):
             return None
         is_too_long = self._may_repeat_crash(request.entry.prompt_tokens)
         return self._tokens_to_start(request).bit_length(), is_too_long, self._only_lender_for(request)
@@ -210,7 +210,7 @@ class Borrower(Borrowing, RequestHooks):
 
     def may_give_second_opinion(self, request: InFlight) -> bool:
         has_lender = any(not sibling.offer.is_stalled for sibling in self._usable())
-        return has_lender and not self._refusal() and not self.stays_home(request)
+        return has_lender and not self._refusal() and not self.is_unlendable(request)
 
     def kv_holder(self, own: Channel) -> Channel | None:
         return self._kv_holder(own)
@@ -255,10 +255,10 @@ class Borrower(Borrowing, RequestHooks):
         self._identity = WeightsIdentity(fingerprint=ready.lifecycle.identity.fingerprint)
 
     def on_group_lost(self, group: int, epoch: int) -> None:
-        self._note_incident(self._judge.incident(group, epoch))
+        self._note_incident(self._detector.incident(group, epoch))
 
     def on_lender_lost(self, lifecycle: GroupLifecycle, requests: Sequence[InFlight]) -> None:
-        self._note_incident(self._judge.incident(lifecycle.group, lifecycle.epoch))
+        self._note_incident(self._detector.incident(lifecycle.group, lifecycle.epoch))
         self._note_suspect_calls(requests)
 
     def _note_suspect_calls(self, requests: Sequence[InFlight]) -> None:
@@ -339,7 +339,7 @@ class Borrower(Borrowing, RequestHooks):
         if not broken.was_to(sibling.replica):
             return
         incident_id = sibling.id, broken.epoch
-        self._judge.on_recovery(*incident_id, evidence=f"sibling {sibling.name} lends the same replica again")
+        self._detector.on_recovery(*incident_id, evidence=f"sibling {sibling.name} lends the same replica again")
         for request in self._dispatcher.in_flight.values():
             for strike in request.entry.strikes:
                 if strike.incident.id == incident_id:
@@ -379,30 +379,30 @@ class Borrower(Borrowing, RequestHooks):
     def _send_need(self) -> None:
         is_borrowing = self._groups.is_borrowing()
         for sibling in self._source.table.groups.values():
-            may_go_home = frozenset(() if is_borrowing else self._wire_rids_with_home(sibling))
-            need = Need(is_borrowing, self._has_waiting_streams, self._batch_limit.requests, may_go_home)
+            returnable = frozenset(() if is_borrowing else self._returnable_wire_rids(sibling))
+            need = BorrowerNeed(is_borrowing, self._has_waiting_streams, self._batch_limit.requests, returnable)
             if sibling.link is not None and sibling.is_connected and sibling.need != need:
                 sibling.need = need
                 sibling.link.send(need)
 
-    def _wire_rids_with_home(self, sibling: Sibling) -> list[str]:
+    def _returnable_wire_rids(self, sibling: Sibling) -> list[str]:
         """Of the requests on a sibling that an own replica would take, even if they must queue there."""
         if not sibling.lends or not self._has_requests(sibling):
             return []
         healthy = [load for load in self._groups.router.groups.values() if not load.lifecycle.suspicions]
         requests = self._dispatcher.requests_on(sibling.id, sibling.epoch)
-        wire_rids = (each.attempt.wire_rid for each in requests if self._may_go_home(each, healthy))
+        wire_rids = (each.attempt.wire_rid for each in requests if self._may_return(each, healthy))
         return [wire_rid for wire_rid in wire_rids if len(wire_rid) <= MAX_LISTED_ID_CHARS]
 
-    def _may_go_home(self, request: InFlight, own: Sequence[GroupLoad]) -> bool:
-        if any(strike.incident.verdict is Verdict.REPLICA for strike in request.entry.strikes):
+    def _may_return(self, request: InFlight, own: Sequence[GroupLoad]) -> bool:
+        if any(strike.incident.verdict is BlameVerdict.REPLICA for strike in request.entry.strikes):
             return False  # it would crash that replica again
-        is_suspect = self._judge.standing(request) is not Standing.FREE
+        is_suspect = self._detector.standing(request) is not SuspectState.FREE
         return not is_suspect and bool(self._dispatcher.eligibility.able_to_take(request, own))
 
     def _any_stream_waits(self) -> bool:
         heads = (self._dispatcher.in_flight[held.rid] for held, _ in self._dispatcher.waiting.queue.heads())
-        return not self._refusal() and any(each.delivered_tokens and not self.stays_home(each) for each in heads)
+        return not self._refusal() and any(each.delivered_tokens and not self.is_unlendable(each) for each in heads)
 
     def _return_to_drained_replica(self) -> None:
         """A stream that has left a drained replica for a sibling would have finished there without siblings."""
@@ -444,11 +444,11 @@ class Borrower(Borrowing, RequestHooks):
         return bool(request.delivered_tokens) and origin is not None and not origin.suspicions
 
     def _on_lender_recovered(self, channel: Channel) -> None:
-        self._judge.on_recovery(channel.group, channel.epoch)
+        self._detector.on_recovery(channel.group, channel.epoch)
         self._requeue_held()
 
     def _requeue_held(self) -> None:
-        """They may no longer stay at home."""
+        """They may have become lendable."""
         waiting = self._dispatcher.waiting
         waiting.requeue([held.rid for held in waiting])
 
@@ -461,7 +461,7 @@ class Borrower(Borrowing, RequestHooks):
 
     def _take_back(self, requests: list[InFlight], sibling: Sibling) -> None:
         if requests and sibling.offer.is_stalled:
-            self._judge.on_relief(sibling.id, sibling.epoch, requests, clock.monotonic())
+            self._detector.on_relief(sibling.id, sibling.epoch, requests, clock.monotonic())
             self._note_suspect_calls(requests)
         for request in requests:
             self._dispatcher.relocate(request, Cause.FAILOVER)
@@ -474,9 +474,9 @@ def is_from_load(incident: Incident, failover: Failover[Any]) -> bool:
     A decode step with more requests than ever before is enough. A batch limit waits for a second such crash, but four
     siblings would have theirs at once. A prefill of a new size is not, because many poison requests are long.
     """
-    if incident.verdict is not Verdict.OPEN:
-        return incident.verdict is Verdict.LOAD
-    has_evidence = incident.facts.is_out_of_memory or failover.dispatcher.judge.limits.may_explain(incident)
+    if incident.verdict is not BlameVerdict.OPEN:
+        return incident.verdict is BlameVerdict.LOAD
+    has_evidence = incident.facts.is_out_of_memory or failover.dispatcher.detector.limits.may_explain(incident)
     return has_evidence or _unproven(incident).requests > FLOOR_REQUESTS
 
 

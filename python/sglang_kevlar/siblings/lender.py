@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.capacity import Capacity
 from sglang_kevlar.core.causes import Symptom
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import BlameVerdict
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import GroupLoad
@@ -28,11 +28,11 @@ from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.siblings.borrower import is_from_load
 from sglang_kevlar.siblings.protocol import (
+    BorrowerNeed,
     Cancel,
-    Failure,
+    LenderFailure,
     Link,
     Marks,
-    Need,
     Offer,
     Replica,
     Request,
@@ -44,8 +44,8 @@ from sglang_kevlar.siblings.protocol import (
 OFFER_INTERVAL_S, BORROWING_OFFER_INTERVAL_S = 1.0, 0.2
 #: A replica whose queue has not been empty for this long is full. Any request waits there for a step or two.
 BACKLOG_S = 0.5
-#: Loans yield to a request that has been queued for this long, even if their borrowers have no replica.
-YIELD_AFTER_S = 2.0
+#: Loans are returned when an own request has been queued for this long, even if their borrowers have no replica.
+RETURN_LOANS_AFTER_S = 2.0
 MAX_REASON_CHARS = 1000
 
 
@@ -61,7 +61,7 @@ class Client:
     refusal: Callable[[], str] = str
     #: whether it is known to be a server of the fleet, and no client that has the API key
     is_member: Callable[[], bool] = lambda: True
-    need: Need = field(default_factory=Need)
+    need: BorrowerNeed = field(default_factory=BorrowerNeed)
     #: None while it gets none
     replica: GroupLifecycle | None = None
     #: `Replica.epoch`
@@ -120,11 +120,11 @@ class Lender(RequestHooks):
         self._capacities: dict[GroupLifecycle, Capacity] = {}
         #: since when each replica's queue has not been empty (monotonic time)
         self._queued_since: dict[GroupLifecycle, float] = {}
-        #: The loans that yield to own requests, as of the last poll. Each is handed back after its next output,
+        #: The loans to return for own requests, as of the last poll. Each is handed back after its next output,
         #: so that one which has just hung or crashed the replica does not leave without a strike.
-        self._yielding: set[InFlight] = set()
-        #: when a loan last yielded (monotonic time); an earlier report of the queue is out of date
-        self._yielded_at = -math.inf
+        self._returning: set[InFlight] = set()
+        #: when a loan was last returned (monotonic time); an earlier report of the queue is out of date
+        self._returned_at = -math.inf
 
     # ---- calls from a link -----------------------------------------------------------------------------------------
 
@@ -136,7 +136,7 @@ class Lender(RequestHooks):
         self.clients.remove(client)
         self._end_all(client)
 
-    def on_client_message(self, client: Client, message: Need | Request | Cancel) -> None:
+    def on_client_message(self, client: Client, message: BorrowerNeed | Request | Cancel) -> None:
         if isinstance(message, Request):
             self._on_request(client, message)
         elif isinstance(message, Cancel):
@@ -166,7 +166,7 @@ class Lender(RequestHooks):
         self._dispatcher.add(request)
         self._loans[request] = Loan(client, message.rid)
         client.requests[message.rid] = request
-        if self._dispatcher.judge.convicted.find(request.digest) is not None:
+        if self._dispatcher.detector.refused.find(request.digest) is not None:
             self.hand_back(request, "an equal request has crashed its replica")
         elif not self._fits(request, replica, capacity) or not _keeps_batch_limit(client, self._load_of(replica)):
             self.hand_back(request)
@@ -219,41 +219,42 @@ class Lender(RequestHooks):
 
     # ---- own requests come first -----------------------------------------------------------------------------------
 
-    def _make_way_on(self, channel: Channel) -> None:
-        """All loans that can go home yield, and as many others as the `_shortage` needs, the shortest first."""
+    def _return_loans_on(self, channel: Channel) -> None:
+        """Return the loans whose own replica is back, and as many others as the `_shortage` needs, shortest first."""
         replica = channel.lifecycle
         if not self._has_backlog(replica):
             return
         lacking_places, lacking_tokens = self._shortage(channel)
         # A queued loan, such as a retracted one, has no next output, and holds up the requests behind it.
-        if queued := [each for each in self._queued_loans(channel) if lacking_places or not self._lacks_home(each)]:
+        queued = [each for each in self._queued_loans(channel) if lacking_places or not self._lacks_own_replica(each)]
+        if queued:
             for request in queued:
-                self._yield(request)
+                self._return_loan(request)
             return
         running = [
             each for each, loan in self._loans.items() if loan.client.replica is replica and each.entry.had_token
         ]
-        for request in sorted(running, key=lambda each: (self._lacks_home(each), each.entry.context_tokens)):
-            if self._lacks_home(request) and lacking_places <= 0 and lacking_tokens <= 0:
+        for request in sorted(running, key=lambda each: (self._lacks_own_replica(each), each.entry.context_tokens)):
+            if self._lacks_own_replica(request) and lacking_places <= 0 and lacking_tokens <= 0:
                 return
             lacking_places -= 1
             lacking_tokens -= request.entry.context_tokens
-            self._yielding.add(request)
+            self._returning.add(request)
 
     def _queued_loans(self, channel: Channel) -> list[InFlight]:
         queued = (self._dispatcher.find(wire_rid, channel) for wire_rid, _ in channel.queued())
         return [request for request in queued if request is not None and request.is_lent]
 
-    def _lacks_home(self, request: InFlight) -> bool:
+    def _lacks_own_replica(self, request: InFlight) -> bool:
         loan = self._loans[request]
-        return loan.rid not in loan.client.need.may_go_home
+        return loan.rid not in loan.client.need.returnable
 
     def _shortage(self, channel: Channel) -> tuple[int, int]:
         """The places and the tokens of KV that overdue own requests lack. Behind a long prefill they lack neither."""
-        replica, due_since = channel.lifecycle, clock.monotonic() - YIELD_AFTER_S
+        replica, due_since = channel.lifecycle, clock.monotonic() - RETURN_LOANS_AFTER_S
         has_lasted = self._queued_since.get(replica, math.inf) <= due_since
         is_prefilling = any(rank.is_prefilling for rank in replica.ranks.values())
-        if not has_lasted or is_prefilling or replica.reported_at <= self._yielded_at:
+        if not has_lasted or is_prefilling or replica.reported_at <= self._returned_at:
             return 0, 0
         queued = dict(channel.queued())
         due = (self._dispatcher.find(wire_rid, channel) for wire_rid, since in queued.items() if since <= due_since)
@@ -266,8 +267,8 @@ class Lender(RequestHooks):
         tokens = sum(request.entry.context_tokens for request in overdue) - free_tokens
         return max(1, places), tokens  # a scheduler also reserves KV for outputs
 
-    def _yield(self, request: InFlight) -> None:
-        self._yielded_at = clock.monotonic()
+    def _return_loan(self, request: InFlight) -> None:
+        self._returned_at = clock.monotonic()
         self.hand_back(request)
 
     # ---- which replica is lent -------------------------------------------------------------------------------------
@@ -278,7 +279,7 @@ class Lender(RequestHooks):
         return self._refusal() or min(reasons, default="its replica is down")
 
     def _why_not_lent(self, replica: GroupLifecycle) -> str:
-        limit = self._dispatcher.judge.limits.by_group.get(replica.group)
+        limit = self._dispatcher.detector.limits.by_group.get(replica.group)
         if replica.is_cordoned:
             return "its replica is drained"
         if not replica.serves:
@@ -353,8 +354,8 @@ class Lender(RequestHooks):
             self.hand_back(request)
         if (loan := self._loans.get(request)) is None:
             return None
-        if request in self._yielding:
-            asyncio.get_running_loop().call_soon(self._yield, request)  # the output may end it
+        if request in self._returning:
+            asyncio.get_running_loop().call_soon(self._return_loan, request)  # the output may end it
         marks = request.entry.marks
         if marks != loan.marks:
             loan.marks = dict(marks)
@@ -396,10 +397,10 @@ class Lender(RequestHooks):
         if self._loans and request.tried_until == math.inf:
             self.review()  # ahead of the suspect, which may crash the replica
         if self._loans and not request.is_lent:
-            self._make_place_on(request.attempt.group)
+            self._return_loan_for_arrival(request.attempt.group)
 
-    def _make_place_on(self, group: int) -> None:
-        """Under a borrower's batch limit, a loan yields to each own arrival. A router does not see the loans, and so
+    def _return_loan_for_arrival(self, group: int) -> None:
+        """Under a borrower's batch limit, each own arrival returns a loan. A router does not see the loans, and so
         keeps sending."""
         for client in self.clients:
             is_there = bool(client.requests) and client.replica is not None and client.replica.group == group
@@ -411,9 +412,9 @@ class Lender(RequestHooks):
         self.review()
 
     def on_group_lost(self, group: int, epoch: int) -> None:
-        incident = self._dispatcher.judge.incident(group, epoch)
-        failure = Failure(
-            is_unexplained=incident.verdict in (Verdict.OPEN, Verdict.LOAD),
+        incident = self._dispatcher.detector.incident(group, epoch)
+        failure = LenderFailure(
+            is_unexplained=incident.verdict in (BlameVerdict.OPEN, BlameVerdict.LOAD),
             is_from_load=is_from_load(incident, self._failover),
             lasted_s=_since(incident.began_at),
         )
@@ -431,9 +432,9 @@ class Lender(RequestHooks):
         # The dispatcher may have refused one: for a limit of the queue, or as a poison request.
         for request in [each for each in self._loans if in_flight.get(each.entry.rid) is not each]:
             self.hand_back(request, "it has ended with an error")
-        self._yielding.clear()
+        self._returning.clear()
         for channel in self._groups.channels.values() if self._loans else ():
-            self._make_way_on(channel)
+            self._return_loans_on(channel)
         self.review()
 
 
@@ -453,16 +454,16 @@ def _keeps_batch_limit(client: Client, load: GroupLoad) -> bool:
     return not 0 < client.need.max_requests <= load.all_requests
 
 
-def _stall_of(replica: GroupLifecycle | None) -> Failure | None:
+def _stall_of(replica: GroupLifecycle | None) -> LenderFailure | None:
     """A request may have hung a replica that is withdrawn before it is declared lost."""
     if replica is None or not replica.suspicions or replica.held_up:
         return None
     stall = replica.watch.stall
-    return Failure(
+    return LenderFailure(
         is_unexplained=True, is_from_load=False, lasted_s=0 if stall is None else _since(stall.certain_since)
     )
 
 
 def _since(began_at: float) -> float:
-    """For `Failure.lasted_s`."""
+    """For `LenderFailure.lasted_s`."""
     return min(max(0.0, clock.monotonic() - began_at), 1e6)

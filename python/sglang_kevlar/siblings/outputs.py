@@ -103,7 +103,7 @@ class LentOutputs(RequestHooks):
             return
         _send(loan, AbortReq(rid=loan.rid, finished_reason={**reason, "message": message}))
         if is_poison(reason):  # the verdict is its borrower's, because this replica may be the cause
-            self._dispatcher.judge.on_poison_elsewhere([(request.attempt.group, request.attempt.epoch)])
+            self._dispatcher.detector.on_poison_elsewhere([(request.attempt.group, request.attempt.epoch)])
         self._lender.end(request)
 
 

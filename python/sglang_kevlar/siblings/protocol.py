@@ -82,7 +82,7 @@ class Decision(msgspec.Struct, frozen=True, tag="decision"):
 # ---- borrower to lender
 
 
-class Need(msgspec.Struct, frozen=True, tag="need"):
+class BorrowerNeed(msgspec.Struct, frozen=True, tag="need"):
     """Sent when it changes."""
 
     #: whether the borrower has no healthy replica, and so wants each new `Offer` at once
@@ -92,7 +92,7 @@ class Need(msgspec.Struct, frozen=True, tag="need"):
     #: after a crash from load: how many requests a replica may run with the borrower's; 0 for no limit
     max_requests: int = 0
     #: the requests on this lender that the borrower's own replica would take now
-    may_go_home: frozenset[WireId] = frozenset()
+    returnable: frozenset[WireId] = msgspec.field(default=frozenset(), name="may_go_home")
 
 
 class Request(msgspec.Struct, frozen=True, tag="request"):
@@ -156,7 +156,7 @@ class Offer(msgspec.Struct, frozen=True, tag="offer"):
     takes_kv: bool = False
 
 
-class Failure(msgspec.Struct, frozen=True):
+class LenderFailure(msgspec.Struct, frozen=True):
     """The lender's verdict on the loss of its replica."""
 
     #: whether the requests that it ran are suspects
@@ -171,7 +171,7 @@ class Withdrawal(msgspec.Struct, frozen=True, tag="withdrawal"):
 
     reason: Text
     #: None if no replica has failed
-    failure: Failure | None = None
+    failure: LenderFailure | None = None
     #: whether the reason is that the name does not list the borrower, which may not be ready yet
     awaits_listing: bool = False
 
@@ -196,5 +196,5 @@ class Return(msgspec.Struct, frozen=True, tag="return"):
     refusal: Text = ""
 
 
-ToLender = Need | Request | Cancel | DiscardKv
+ToLender = BorrowerNeed | Request | Cancel | DiscardKv
 ToBorrower = Replica | Offer | Withdrawal | Output | Marks | Return

@@ -22,9 +22,9 @@ from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.siblings.locations import Location
 from sglang_kevlar.siblings.neighbours import MAX_SIBLINGS, Neighbours
 from sglang_kevlar.siblings.protocol import (
+    BorrowerNeed,
     Cancel,
     Link,
-    Need,
     Offer,
     Output,
     Replica,
@@ -121,7 +121,7 @@ class Sibling(KnownGroup):
         #: whether its stores have been given this server's KV
         self.has_held_kv = False
         #: the last one that it was sent
-        self.need = Need()
+        self.need = BorrowerNeed()
 
     @property
     def lends(self) -> bool:

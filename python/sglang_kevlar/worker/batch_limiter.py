@@ -14,7 +14,7 @@ from sglang.srt.managers.min_free_slots_delayer import MinFreeSlotsDelayer, reso
 from sglang.srt.managers.scheduler_components.prefill_admission import AddReqResult
 from sglang.srt.runtime_context import get_parallel, get_schedule
 
-from sglang_kevlar.core.batch_sizes import BatchRecord, BatchRules, BatchSize
+from sglang_kevlar.core.batch_sizes import BatchRules, BatchSize, LastBatches
 from sglang_kevlar.upstream.adapter import scheduler_api
 from sglang_kevlar.worker.whole_prompts import SplitRules
 
@@ -24,10 +24,10 @@ _PREFILL_UNIT = 64
 _REPLAYED_TOKENS = 128
 
 
-class BatchRecorder:
-    """Keeps a `BatchRecord` in the heartbeat page, where the frontend finds it after any kind of crash."""
+class BatchTracker:
+    """Keeps a `LastBatches` in the heartbeat page, where the frontend finds it after any kind of crash."""
 
-    def __init__(self, write: Callable[[BatchRecord | None], None]) -> None:
+    def __init__(self, write: Callable[[LastBatches | None], None]) -> None:
         self._write = write
         #: the tokens of the prefills without a result, the oldest first
         self._prefills: deque[int] = deque()
@@ -39,8 +39,8 @@ class BatchRecorder:
         self._is_frozen = False
 
     @property
-    def record(self) -> BatchRecord:
-        return BatchRecord(BatchSize(max(self._prefills, default=0), self._requests), self._ran_well)
+    def record(self) -> LastBatches:
+        return LastBatches(BatchSize(max(self._prefills, default=0), self._requests), self._ran_well)
 
     def on_launch(self, batch: Any, is_prefill: bool) -> None:
         if self._is_frozen:

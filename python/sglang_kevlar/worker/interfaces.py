@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeAlias
 
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import BlameVerdict
 from sglang_kevlar.core.init_info import InitInfo
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class Crash(NamedTuple):
 
     #: of that exception, and then of those of the bisection (`worker.poison_bisect`)
     traces: Sequence[Trace]
-    verdict: Verdict = Verdict.OPEN
+    verdict: BlameVerdict = BlameVerdict.OPEN
 
 
 class SchedulerHooks:
@@ -221,7 +221,7 @@ class RankPlugin(SchedulerHooks):
     def on_weights_update_failed(self) -> None:
         """A weight update has failed or was refused, so this rank's weights may differ from those of other groups."""
 
-    def may_convict(self, trace: Trace) -> bool:
+    def may_blame_request(self, trace: Trace) -> bool:
         """A request has raised this exception alone in the bisection. Returns whether that is evidence against it."""
         return True
 

@@ -30,7 +30,7 @@ from sglang.srt.runtime_context import get_parallel
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
 from sglang_kevlar.core.causes import is_out_of_memory
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import BlameVerdict
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE, ResumeState
 from sglang_kevlar.runtime.bootstrap import describe
 from sglang_kevlar.upstream import contract
@@ -130,18 +130,18 @@ class PoisonBisect:
         self,
         scheduler: Scheduler,
         loop: Callable[[], None],
-        may_convict: Callable[[Trace], bool] = lambda trace: True,
+        may_blame_request: Callable[[Trace], bool] = lambda trace: True,
     ) -> None:
         """``loop``: SGLang's event loop, which calls `KevlarScheduler.ingest_requests` in each iteration.
-        ``may_convict``: see `RankPlugin.may_convict`.
+        ``may_blame_request``: see `RankPlugin.may_blame_request`.
         """
         self._scheduler = scheduler
         self._loop = loop
-        self._may_convict = may_convict
+        self._may_blame_request = may_blame_request
         self._deadline = clock.monotonic() + SEARCH_TIMEOUT_S
         #: what the trials have raised
         self.traces: list[Trace] = []
-        self.verdict = Verdict.OPEN
+        self.verdict = BlameVerdict.OPEN
 
     def run(self, error: Exception) -> Any:
         """The scheduler has raised ``error``. If a request is the cause, tell its frontend, and return its message."""
@@ -163,10 +163,10 @@ class PoisonBisect:
             return None
         message, raised = found
         cause = " ".join(f"{type(raised).__name__}: {raised}".split())[:300]
-        if not self._may_convict(Trace.of(raised)):
+        if not self._may_blame_request(Trace.of(raised)):
             logger.error("Request %r crashed the scheduler, but may run in new processes: %s", message.rid, cause)
             return message
-        self.verdict = Verdict.REQUEST
+        self.verdict = BlameVerdict.REQUEST
         took = SEARCH_TIMEOUT_S - self._deadline + clock.monotonic()
         logger.error("Request %r crashed the scheduler (identified in %.2f s): %s", message.rid, took, cause)
         text = f"Request {message.rid} crashes the scheduler that runs it: {cause}"
@@ -213,7 +213,7 @@ class PoisonBisect:
         batches = self._scheduler.batches
         logger.error("Memory ran out with %s, and its requests ran in smaller batches.", batches.record.running)
         batches.on_too_large()
-        self.verdict = Verdict.LOAD
+        self.verdict = BlameVerdict.LOAD
 
     def _try(self, messages: Sequence[Any]) -> tuple[Exception | None, bool]:
         """Run these requests and no other. Returns the exception that the scheduler raises, and whether all passed."""

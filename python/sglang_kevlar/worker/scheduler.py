@@ -35,9 +35,9 @@ from sglang.srt.server_args import PortArgs, ServerArgs
 from sglang.srt.utils.common import TypeBasedDispatcher
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRecord, BatchSize
+from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize, LastBatches
 from sglang_kevlar.core.causes import ErrorKind, facts_of, kind_of_error
-from sglang_kevlar.core.evidence import FailureFacts, Verdict
+from sglang_kevlar.core.evidence import BlameVerdict, FailureFacts
 from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.prefill_time import Prefill, PrefillTime
@@ -52,7 +52,7 @@ from sglang_kevlar.upstream.profiler_spans import record_only_while_profiling
 from sglang_kevlar.upstream.request_hooks import add_stop_hooks
 from sglang_kevlar.upstream.sampling_guard import check_parameters, has_kernels, mark_results, watch_for_markers
 from sglang_kevlar.worker import forced_decode, resume
-from sglang_kevlar.worker.batch_limiter import BatchRecorder, batch_rules, limited
+from sglang_kevlar.worker.batch_limiter import BatchTracker, batch_rules, limited
 from sglang_kevlar.worker.blame import feature_of
 from sglang_kevlar.worker.channels import DpAttentionReceiver, RewritingReceiver
 from sglang_kevlar.worker.dp_attention import DpAttentionRouter
@@ -101,7 +101,7 @@ class _NoHeartbeat:
 
     def wait_for_device(self, is_waiting: bool) -> None: ...
 
-    def batches(self, record: BatchRecord | None) -> None: ...
+    def batches(self, record: LastBatches | None) -> None: ...
 
     def crash(self, facts: FailureFacts) -> None: ...
 
@@ -279,7 +279,7 @@ class KevlarScheduler(_Base):
         #: because a step may have to wait for the previous batch, and in a pipeline for all microbatches.
         self._running_batch_tokens: deque[int] = deque(maxlen=depth)
         self._pass_times = PassTimes()
-        self.batches = BatchRecorder(self.heartbeat.batches)
+        self.batches = BatchTracker(self.heartbeat.batches)
         self._reports_device_waits = self.device == "cuda" and self.server_args.nnodes == 1
         self._later_stage = parallel.pp_rank > 0
         self._dp_size = parallel.attn_dp_size
@@ -463,7 +463,7 @@ class KevlarScheduler(_Base):
             facts = facts_of(error, describe(error))
             self.heartbeat.crash(facts)  # at once, because the process may not survive the bisection
             crash = self._examine(error, loop)
-            if crash.verdict is Verdict.REQUEST:
+            if crash.verdict is BlameVerdict.REQUEST:
                 self.heartbeat.crash(msgspec.structs.replace(facts, is_poison=True, diagnosis=None))
             for plugin in self._plugins:
                 plugin.after_crash(crash)
@@ -482,13 +482,13 @@ class KevlarScheduler(_Base):
             self._blame(checked if "kernel" in checked else feature_of(error) or checked, error, is_serving=False)
             return crash
         if kind is ErrorKind.DEVICE:
-            return crash._replace(verdict=Verdict.DEVICE)
+            return crash._replace(verdict=BlameVerdict.DEVICE)
         if kind is ErrorKind.MEMORY:  # its traceback says nothing, but a request may reproduce it
             crash, _ = self._find_poison(error, loop)
             return crash
         if (feature := feature_of(error)) is not None:
             self._blame(feature, error, is_serving=True)
-            return crash._replace(verdict=Verdict.FEATURE)
+            return crash._replace(verdict=BlameVerdict.FEATURE)
         # A probe is a request like any other, so it leaves no more damage than a client's does.
         crash, audit = self._find_poison(error, loop)
         self._blame(audit, error, is_serving=True)
@@ -501,7 +501,7 @@ class KevlarScheduler(_Base):
         audit is off for a while, whereas a client's request would be refused.
         """
         suspects = suspects_of(error)
-        bisect = PoisonBisect(self, loop, lambda trace: all(each.may_convict(trace) for each in self._plugins))
+        bisect = PoisonBisect(self, loop, lambda trace: all(each.may_blame_request(trace) for each in self._plugins))
         try:
             with self.without_metrics():
                 poison = bisect.run(error)

@@ -8,12 +8,12 @@ import msgspec
 
 from kevlar_testing.fakes.member_behaviors import Member
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.core.batch_sizes import BatchRecord, BatchSize
+from sglang_kevlar.core.batch_sizes import BatchSize, LastBatches
 from sglang_kevlar.core.causes import InjectedError, OutdatedLaunchError, facts_of
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatWriter
 
-BATCH = BatchRecord(BatchSize(requests=9), BatchSize(100, 8))
+BATCH = LastBatches(BatchSize(requests=9), BatchSize(100, 8))
 _heartbeats: dict[int, HeartbeatWriter] = {}
 
 

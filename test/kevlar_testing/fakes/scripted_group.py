@@ -12,8 +12,8 @@ from unittest.mock import Mock
 import msgspec
 
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.batch_sizes import BatchRecord
-from sglang_kevlar.core.evidence import FailureFacts, Verdict
+from sglang_kevlar.core.batch_sizes import LastBatches
+from sglang_kevlar.core.evidence import BlameVerdict, FailureFacts
 from sglang_kevlar.rank_reuse.ladder import methods
 from sglang_kevlar.rank_reuse.preloading import IN_PLACE
 from sglang_kevlar.rank_reuse.reform_method import LEAVE
@@ -123,14 +123,16 @@ class Group(EpochController[Any]):
         self._ready_if_all()
         return self._recovery.method, self._recovery.reason
 
-    def hear(self, rank: str, verdict: Verdict = Verdict.OPEN, **fields: Any) -> None:
+    def hear(self, rank: str, verdict: BlameVerdict = BlameVerdict.OPEN, **fields: Any) -> None:
         if not self.everybody[rank].is_dead:
             if error := fields.get("error"):
-                batch = BatchRecord(is_too_large=verdict is Verdict.LOAD)
-                self.raised = FailureFacts(batch=batch, exception=error, is_poison=verdict is Verdict.REQUEST)
+                batch = LastBatches(is_too_large=verdict is BlameVerdict.LOAD)
+                self.raised = FailureFacts(batch=batch, exception=error, is_poison=verdict is BlameVerdict.REQUEST)
             self._on_status(self.everybody[rank], msgspec.to_builtins(RankReport(**fields)))
 
-    def raise_on_all(self, places: tuple[str, str] = ("here", "here"), verdict: Verdict = Verdict.OPEN) -> None:
+    def raise_on_all(
+        self, places: tuple[str, str] = ("here", "here"), verdict: BlameVerdict = BlameVerdict.OPEN
+    ) -> None:
         for rank, place in [*zip(RANKS, ("", ""), strict=True), *zip(RANKS, places, strict=True)]:
             self.hear(rank, error="KeyError", verdict=verdict, place=place)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from kevlar_testing.fakes.actor_world import LENGTH
 from kevlar_testing.fakes.frontend_fakes import AbortReq, FakeChannel, TokenizedGenerateReqInput, str_batch
-from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRecord, BatchRules, BatchSize
+from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchRules, BatchSize, LastBatches
 from sglang_kevlar.core.failure_detection import HEALTHY_POLL_INTERVAL_S
 from sglang_kevlar.core.heartbeat import Heartbeat, Observation, Phase
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, POISON_ERR_TYPE
@@ -115,8 +115,8 @@ class Replica:
         return BatchSize() if switch is None else switch.limit_in_force
 
     @property
-    def record(self) -> BatchRecord | None:
-        return None if self.world.is_external else BatchRecord(self._launched, self._ran_well, self._is_too_large)
+    def record(self) -> LastBatches | None:
+        return None if self.world.is_external else LastBatches(self._launched, self._ran_well, self._is_too_large)
 
     def wake(self) -> None:
         self._has_work.set()

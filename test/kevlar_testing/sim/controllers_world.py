@@ -26,7 +26,7 @@ from kevlar_testing.sim.controllers_replica import RULES, STEP_S, LoadFault, Poi
 from sglang_kevlar.config.flag_table import NO_SLOW_DETECTION_ENVIRONMENT
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.batch_sizes import BATCH_LIMIT, BatchSize
-from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
+from sglang_kevlar.core.evidence import BlameVerdict, Diagnosis, FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.heartbeat import Observation
@@ -188,7 +188,7 @@ class ControllersWorld(World):
             return False
         if self.feature_is_named:
             switches[FEATURE] = Switch("off", "crash", "sim", replica.channel.epoch)
-        self.crash(replica.group, Diagnosis(Verdict.FEATURE, FEATURE) if self.feature_is_named else None)
+        self.crash(replica.group, Diagnosis(BlameVerdict.FEATURE, FEATURE) if self.feature_is_named else None)
         return True
 
     # ---- the clients' side ---------------------------------------------------------------------------------------
@@ -276,7 +276,7 @@ class ControllersWorld(World):
         for group, switches in enumerate(self.switches):
             board.take_orders(group)
             switches.clear()
-            self.actor.dispatcher.judge.limits.forget(group)
+            self.actor.dispatcher.detector.limits.forget(group)
             self.end(group, "operator")
 
 
@@ -379,7 +379,7 @@ async def broken_gpu_episode(w: ControllersWorld, beside: int) -> None:
     for _ in range(4):
         await w.until(lambda: any(each.running and not each.is_over for each in w.replicas.values()), "a group runs")
         busy = [group for group, each in w.replicas.items() if each.running and not each.is_over]
-        w.crash(w.random.choice(busy), Diagnosis(Verdict.DEVICE))
+        w.crash(w.random.choice(busy), Diagnosis(BlameVerdict.DEVICE))
     await w.settle()
     w.check_features_are_on()
 
@@ -412,7 +412,7 @@ async def feature_episode(w: ControllersWorld, beside: int) -> None:
     for _ in range(10):
         await w.streams(min(beside, 8))
         await w.settle(may_lose=0 if w.feature_is_named else 8)
-        w.actor.dispatcher.judge.convicted._entries.clear()  # all ordinary requests are equal here
+        w.actor.dispatcher.detector.refused._entries.clear()  # all ordinary requests are equal here
         if all(FEATURE in switches for switches in w.switches):
             break
     else:

@@ -37,7 +37,7 @@ from kevlar_testing.sim.faults import Faults, known
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.core import dispatcher as requests_module
 from sglang_kevlar.core.admission import Held, HoldQueue
-from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.membership import Event, GroupMembership
@@ -507,7 +507,11 @@ class Sim(ResponseSink):
         for wire in (message.rid for group in groups for message, *_ in group.queue):
             entry = self.failover.journal.running(wire)
             request = None if entry is None else requests.in_flight[entry.rid]
-            if request is not None and request.retry is None and requests.judge.standing(request) is Standing.FREE:
+            if (
+                request is not None
+                and request.retry is None
+                and requests.detector.standing(request) is SuspectState.FREE
+            ):
                 since = self.passed_over[wire] = before.get(wire, now)
                 # Outputs are delayed by up to a second, so the actor learns late of a free place.
                 assert now - since < 1.5 + MIN_WAIT_S * 2**entry.moves, f"{entry.rid} is queued beside a free place"

@@ -18,7 +18,7 @@ from kevlar_testing.fakes.frontend_fakes import FakeChannel, tokenized
 from kevlar_testing.fakes.lifecycles import begin
 from kevlar_testing.sim.load_scheduler import PACE, PREEMPTION_THRESHOLD, PREFIX_TOKENS, Engine, Job, Scheduler
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.prefill_time import DEFAULT_TOKENS_PER_S
@@ -34,7 +34,7 @@ MAX_WAIT_S = 1.0
 #: A router learns of a worker's queue and KV with its next poll, and of a retraction with the one after that.
 DETECTION_S = 2.0
 
-FREE = Standing.FREE
+FREE = SuspectState.FREE
 
 Limit = Literal["places", "kv"]
 
@@ -97,7 +97,10 @@ class LoadWorld(World):
             request = dispatcher.in_flight[held.rid]
             waiting.append((schedulers[0].job_for(request.message, request.delivered_tokens), None))
         for job, source in waiting:
-            if job.name in dispatcher.in_flight and dispatcher.judge.standing(dispatcher.in_flight[job.name]) is FREE:
+            if (
+                job.name in dispatcher.in_flight
+                and dispatcher.detector.standing(dispatcher.in_flight[job.name]) is FREE
+            ):
                 yield job, source
 
     def check_waits(self) -> None:

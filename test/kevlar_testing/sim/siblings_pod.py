@@ -298,7 +298,7 @@ class Pod(ControllersWorld):
                 self.siblings.begin_drain()
                 self.fleet.network.close_borrowers_of(self)
 
-        links = SimpleNamespace(begin_drain=begin_drain, count_draining=int, hand_over=tuple, end_drain=_nothing)
+        links = SimpleNamespace(begin_drain=begin_drain, count_draining=int, release_requests=tuple, end_drain=_nothing)
         shutdown = GracefulShutdown(
             self.actor,
             [links],

@@ -12,9 +12,9 @@ from kevlar_testing.sim.siblings_fleet import REACTION_S, ClientRequest, Fleet
 from kevlar_testing.sim.siblings_pod import PASS_S, Pod
 from kevlar_testing.sim.siblings_replica import is_lent
 from sglang_kevlar.core.batch_sizes import BatchSize
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import BlameVerdict
 from sglang_kevlar.core.fleet import GIVE_BACK_AFTER_S
-from sglang_kevlar.siblings.lender import YIELD_AFTER_S
+from sglang_kevlar.siblings.lender import RETURN_LOANS_AFTER_S
 
 SMALL_POOL = Engine(places=8, pool_tokens=10_000)
 
@@ -102,8 +102,8 @@ async def loan_has_crashed_its_faulty_replica(fleet: Fleet) -> None:
     faulty, lender = await _start(fleet, 2, restart_s=2)
     break_pod(faulty, Poison("raises", 0), from_tokens=100)
     fleet.send(stream := fleet.new_request(150, 128), faulty)
-    incident = faulty.actor.dispatcher.judge.incident(0, faulty.known[0].epoch)
-    await fleet.until(lambda: incident.verdict is Verdict.REPLICA, "the lender clears the request")
+    incident = faulty.actor.dispatcher.detector.incident(0, faulty.known[0].epoch)
+    await fleet.until(lambda: incident.verdict is BlameVerdict.REPLICA, "the lender clears the request")
     assert faulty.is_ready and fleet.loans == [stream]
     for _ in range(fleet.engine.places):
         fleet.send(fleet.new_request(4, 32), lender)
@@ -123,7 +123,7 @@ async def lender_needs_what_it_has_lent(fleet: Fleet, lacks_kv: bool = False) ->
     own = [fleet.new_request(40, prompt) for prompt in ([4500] if lacks_kv else [32, 32])]
     for request in own:
         fleet.send(request, lender)
-    await asyncio.sleep(YIELD_AFTER_S + 2 * REACTION_S)
+    await asyncio.sleep(RETURN_LOANS_AFTER_S + 2 * REACTION_S)
     assert all(each.has_token for each in own), "a lender's own request waits for loans"
     assert (borrower.actor.groups.count_borrowed(), len(fleet.loans)) == (loans - 2, loans), (
         "more loans yield than the queue needs"
@@ -145,7 +145,7 @@ async def lender_retracts_a_loan(fleet: Fleet, is_borrower_back: bool = False) -
         assert borrower.replica.running, "a loan is queued beside its idle replica"
         return
     fleet.send(own := fleet.new_request(40, 32), lender)
-    await asyncio.sleep(YIELD_AFTER_S + REACTION_S)
+    await asyncio.sleep(RETURN_LOANS_AFTER_S + REACTION_S)
     assert own.has_token, "a lender's own request waits for loans"
     assert borrower.actor.groups.count_borrowed() == 1, "more loans yield than the queue needs"
 

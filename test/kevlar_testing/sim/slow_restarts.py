@@ -17,7 +17,7 @@ from kevlar_testing.sim.controllers_replica import STEP_S, LoadFault, Poison
 from kevlar_testing.sim.controllers_world import ControllersWorld, play_controllers
 from sglang_kevlar.core.batch_limits import CLEAN_S, LOOP_CRASHES
 from sglang_kevlar.core.batch_sizes import BatchSize
-from sglang_kevlar.core.blame import Standing
+from sglang_kevlar.core.blame import SuspectState
 
 #: what the server measures for such restarts
 HOLD_TIMEOUT_S = 1500.0
@@ -210,9 +210,11 @@ async def sites_episode(w: ControllersWorld) -> None:
         await w.until(w.all_serve, "the replica returns")
         await asyncio.sleep(1)
         dispatcher = w.actor.dispatcher
-        standings = set(map(dispatcher.judge.standing, dispatcher.in_flight.values()))
+        standings = set(map(dispatcher.detector.standing, dispatcher.in_flight.values()))
         # One crash is enough to pace the requests that it has met in their prefill.
-        assert not w.limits() and standings <= {Standing.FREE, Standing.PACED}, "unlike crashes have made a streak"
+        assert not w.limits() and standings <= {SuspectState.FREE, SuspectState.PACED}, (
+            "unlike crashes have made a streak"
+        )
 
 
 async def outages_episode(w: ControllersWorld) -> None:

@@ -90,7 +90,7 @@ class Week:
                 await self._run(1.0)
             await self._run(w.random.uniform(0, 1) ** 3 * 30 + STEP_S)
         dispatcher = w.actor.dispatcher
-        while any(map(dispatcher.judge.has_streak, dispatcher.in_flight.values())):
+        while any(map(dispatcher.detector.has_streak, dispatcher.in_flight.values())):
             await self._run(1.0)
 
     async def live(self, days: float) -> Outcome:

@@ -10,7 +10,7 @@ from sglang_kevlar.cluster.protocol import GroupState, Identity, StateMessage, d
 from sglang_kevlar.cluster.sessions.table import FORGET_AFTER_S, JoinedGroups
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.causes import Suspicion, Symptom
-from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
+from sglang_kevlar.core.evidence import BlameVerdict, Diagnosis, FailureFacts
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.membership import GroupLost, GroupReady, GroupSuspect, GroupTrusted, HangReported
@@ -105,7 +105,7 @@ def test_the_symptom_and_not_the_text_of_a_suspicion_counts(symptom: Symptom | N
 
 
 def test_the_record_of_a_failure_arrives_whole_and_its_cause_unchanged() -> None:
-    facts = FailureFacts(exit_status=1, diagnosis=Diagnosis(Verdict.DEVICE), probation_s=0.0)
+    facts = FailureFacts(exit_status=1, diagnosis=Diagnosis(BlameVerdict.DEVICE), probation_s=0.0)
     down = state(1, "down", kind="exit", cause="a GPU has failed: rank0 exited", failure=facts)
     t = table()
     t.joined("s1", identity(), state(), 0.0)

@@ -8,9 +8,9 @@ import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.batch_limits import CLEAN_S, RETURNS_WITHIN_S, BatchLimits
-from sglang_kevlar.core.batch_sizes import BatchRecord, BatchRules, BatchSize
-from sglang_kevlar.core.blame import LOOP_INTERVAL_S, Judge
-from sglang_kevlar.core.evidence import FailureFacts, Verdict
+from sglang_kevlar.core.batch_sizes import BatchRules, BatchSize, LastBatches
+from sglang_kevlar.core.blame import LOOP_INTERVAL_S, PoisonDetector
+from sglang_kevlar.core.evidence import BlameVerdict, FailureFacts
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.membership import GroupLost
@@ -57,8 +57,8 @@ class Replicas:
     def __init__(self) -> None:
         args = KevlarArgs()
         self.now = 0.0
-        self.judge = Judge(args, Journal(args, "f"), lambda: self.now)
-        self.limits: BatchLimits = self.judge.limits
+        self.detector = PoisonDetector(args, Journal(args, "f"), lambda: self.now)
+        self.limits: BatchLimits = self.detector.limits
         self.lifecycles = [KnownGroup(group, "active", args).lifecycle for group in range(3)]
         for lifecycle, hardware in zip(self.lifecycles, ("H200", "H200", "B200"), strict=True):
             lifecycle.batch_rules, lifecycle.hardware = RULES, hardware
@@ -70,10 +70,10 @@ class Replicas:
         self.serve(served_s)
         epoch = len(self.incidents) + 1
         facts = {"exception": "KeyError", "place": "scheduler:1", "is_out_of_memory": is_too_large} | facts
-        batch = BatchRecord(running, ran_well, is_too_large)
+        batch = LastBatches(running, ran_well, is_too_large)
         loss = GroupLost(0, epoch, "", "exit", 0.0, facts=FailureFacts(batch=batch, **facts))
-        self.judge.on_loss(loss, self.lifecycles[0], [], self.now)
-        self.incidents.append(self.judge.incident(0, epoch))
+        self.detector.on_loss(loss, self.lifecycles[0], [], self.now)
+        self.incidents.append(self.detector.incident(0, epoch))
 
     def sizes_after(self, crashes: int, **how) -> list[BatchSize | None]:
         return [self.crash(**how) or self.size() for _ in range(crashes)]
@@ -135,9 +135,11 @@ def test_hangs_and_injected_exceptions_are_no_evidence(replicas: Replicas, facts
     assert replicas.sizes_after(30, **facts) == [None] * 30
 
 
-@pytest.mark.parametrize(("is_worn", "size"), [(False, BatchSize(2048)), (True, None)])
-def test_memory_that_runs_out_is_evidence_at_once_unless_a_reset_may_have_leaked_it(replicas, is_worn, size) -> None:
-    replicas.crash(ran_well=BatchSize(192, 1), is_out_of_memory=True, was_reset=is_worn, probation_s=100.0)
+@pytest.mark.parametrize(("was_recently_reset", "size"), [(False, BatchSize(2048)), (True, None)])
+def test_memory_that_runs_out_is_evidence_at_once_unless_a_reset_may_have_leaked_it(
+    replicas, was_recently_reset, size
+) -> None:
+    replicas.crash(ran_well=BatchSize(192, 1), is_out_of_memory=True, was_reset=was_recently_reset, probation_s=100.0)
     assert replicas.size() == size
 
 
@@ -189,12 +191,12 @@ def test_no_limit_is_set_while_the_feature_is_off_or_the_group_cannot_keep_one(r
     replicas.crash(is_too_large=True)
     replicas.lifecycles[0].features_off, replicas.lifecycles[0].batch_rules = frozenset(), None
     replicas.crash(is_too_large=True)
-    assert replicas.size() is None and [each.verdict for each in replicas.incidents] == [Verdict.OPEN] * 2
+    assert replicas.size() is None and [each.verdict for each in replicas.incidents] == [BlameVerdict.OPEN] * 2
 
 
 def test_only_a_like_replica_that_takes_the_requests_gets_the_limit(replicas: Replicas) -> None:
     replicas.crash(is_too_large=True)
-    assert replicas.incidents[0].verdict is Verdict.LOAD and replicas.size(1) is None
+    assert replicas.incidents[0].verdict is BlameVerdict.LOAD and replicas.size(1) is None
     for lifecycle in replicas.lifecycles:
         replicas.limits.on_dispatch(lifecycle, replicas.incidents)
     assert [replicas.size(group) for group in range(3)] == [BatchSize(4096), BatchSize(4096), None]
@@ -204,12 +206,12 @@ def test_safe_mode_waits_until_smaller_batches_have_failed_too(replicas: Replica
     for running, size in [(8192, BatchSize(4096)), (4096, BatchSize(1024)), (1024, None)]:
         replicas.crash(BatchSize(running), is_too_large=True)
         assert replicas.size() == size
-        assert replicas.judge.is_unexplained(replicas.incidents, ()) == (size is None)
+        assert replicas.detector.is_unexplained(replicas.incidents, ()) == (size is None)
 
 
 def test_a_culprit_ends_the_limit(replicas: Replicas) -> None:
     replicas.crash(), replicas.crash()
-    replicas.judge.on_poison_elsewhere([(0, 2)])
+    replicas.detector.on_poison_elsewhere([(0, 2)])
     assert replicas.size() is None
 
 
@@ -218,7 +220,7 @@ def test_a_limit_is_lifted_once_and_then_stays(replicas: Replicas) -> None:
     replicas.serve(CLEAN_S - 1)
     assert replicas.size()
     replicas.serve(1)
-    assert replicas.size() is None and not replicas.judge.is_unexplained(replicas.incidents, ())
+    assert replicas.size() is None and not replicas.detector.is_unexplained(replicas.incidents, ())
     replicas.crash()
     replicas.crash(BatchSize(3), served_s=10 * CLEAN_S)
     assert replicas.size() == BatchSize(4096)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kevlar_testing.fakes.actor_world import ARGS, World, play
 from kevlar_testing.fakes.suspects import advance, crash, entry_of, running, two_strikes
-from sglang_kevlar.core.blame import CLEAN_TOKENS, DOUBTFUL_CONVICTIONS, OVERLAP_S
+from sglang_kevlar.core.blame import CLEAN_TOKENS, DOUBTFUL_REFUSALS, OVERLAP_S
 from sglang_kevlar.core.causes import Symptom
 from sglang_kevlar.core.membership import GroupLost
 from sglang_kevlar.core.queue_report import RankReport
@@ -46,7 +46,7 @@ def test_crashes_during_probes_get_no_request_refused_and_the_next_crash_does(to
         probes = SglangProbes(w.actor, SimpleNamespace(is_idle=lambda: True), release_discards_weights=False)
         for _ in range(MAX_CRASHES):
             await advance(w, tokens, "a")
-            with w.actor.dispatcher.judge.probing(0, w.attempt("a").epoch):
+            with w.actor.dispatcher.detector.probing(0, w.attempt("a").epoch):
                 await crash(w)
             await asyncio.sleep(MAX_PACED_WAIT_S)
         await advance(w, tokens, "a")
@@ -131,7 +131,7 @@ def test_tokens_that_a_crash_kept_from_the_journal_do_not_clear_a_suspect(tokens
             await advance(w, reported, "a")
             await crash(w)
         dispatcher = w.actor.dispatcher
-        assert dispatcher.judge.standing(dispatcher.in_flight["a"]).is_tried == is_tried
+        assert dispatcher.detector.standing(dispatcher.in_flight["a"]).is_tried == is_tried
 
     play(script)
 
@@ -385,8 +385,8 @@ def test_poison_requests_explain_crashes_unless_every_request_fails_its_trial(
 ) -> None:
     async def script(w: World) -> None:
         await w.ready(0)
-        judge, requests = w.actor.dispatcher.judge, w.actor.dispatcher.in_flight
-        for number in range(DOUBTFUL_CONVICTIONS):
+        detector, requests = w.actor.dispatcher.detector, w.actor.dispatcher.in_flight
+        for number in range(DOUBTFUL_REFUSALS):
             if others_succeed:
                 w.submit("good", prompt=20)
                 await w.output(0, (w.wire("good"), [7], "x", {"type": "length"}))
@@ -394,9 +394,9 @@ def test_poison_requests_explain_crashes_unless_every_request_fails_its_trial(
             while rid in requests:
                 await advance(w, tokens, rid)
                 await crash(w, rid)
-                crashes = [judge.incident(0, epoch) for epoch in range(1, w.known[0].epoch)][-3:]
-                is_last = number == DOUBTFUL_CONVICTIONS - 1 and rid not in requests
-                assert judge.is_unexplained(crashes, requests.values()) == (is_doubted and is_last)
+                crashes = [detector.incident(0, epoch) for epoch in range(1, w.known[0].epoch)][-3:]
+                is_last = number == DOUBTFUL_REFUSALS - 1 and rid not in requests
+                assert detector.is_unexplained(crashes, requests.values()) == (is_doubted and is_last)
 
     play(script)
 

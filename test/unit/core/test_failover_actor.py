@@ -554,7 +554,7 @@ def in_flight() -> InFlight:
 )
 def test_text_repeated_by_the_new_group_is_stripped(chunks, delivered, new):
     request = in_flight()
-    assert request.replaying
+    assert request.is_resending_text
     assert [request.new_text(chunk, delivered) for chunk in chunks] == new
 
 

@@ -509,4 +509,4 @@ def test_a_new_frontend_continues_the_probation_that_the_supervisor_reports(told
     membership = GroupMembership(ARGS)
     membership.on_report(report(2, "ready", recovery=Recovery("reset"), worn_s=told), 100.0)
     lost, _ = membership.on_process_exit(0, 2, "rank0", 160.0)
-    assert (lost.facts.probation_s, lost.facts.is_worn) == (worn_s, bool(worn_s))
+    assert (lost.facts.probation_s, lost.facts.was_recently_reset) == (worn_s, bool(worn_s))

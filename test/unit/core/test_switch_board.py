@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.config.plan import KevlarArgs, Paths
-from sglang_kevlar.core.blame import Judge
-from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Incident, Verdict
+from sglang_kevlar.core.blame import PoisonDetector
+from sglang_kevlar.core.evidence import BlameVerdict, Diagnosis, FailureFacts, Incident
 from sglang_kevlar.core.feature_switches import (
     PENDING,
     RECHECK_AFTER_S,
@@ -18,11 +18,15 @@ from sglang_kevlar.core.feature_switches import (
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.runtime.switch_files import SwitchFiles
 
-CRASH = Diagnosis(Verdict.FEATURE, "kv-promotion")
+CRASH = Diagnosis(BlameVerdict.FEATURE, "kv-promotion")
 
 
 def lose(
-    board: SwitchBoard, group: int, diagnosis: Diagnosis | None, served_s: float = 1.0, verdict: Verdict = Verdict.OPEN
+    board: SwitchBoard,
+    group: int,
+    diagnosis: Diagnosis | None,
+    served_s: float = 1.0,
+    verdict: BlameVerdict = BlameVerdict.OPEN,
 ) -> None:
     incident = Incident(group, 1, diagnosis.verdict if diagnosis else verdict, FailureFacts(diagnosis=diagnosis))
     board.on_lost(incident, "rank0 exited", served_s)
@@ -30,8 +34,8 @@ def lose(
 
 @pytest.fixture
 def board() -> SwitchBoard:
-    judge = Judge(KevlarArgs(), Journal(KevlarArgs(), "f"))
-    board = SwitchBoard(lambda crashes: judge.is_unexplained(crashes, ()))
+    detector = PoisonDetector(KevlarArgs(), Journal(KevlarArgs(), "f"))
+    board = SwitchBoard(lambda crashes: detector.is_unexplained(crashes, ()))
     for group in range(3):
         board.on_ready(group, {}, had_crashed=False)
     return board
@@ -58,12 +62,12 @@ def test_a_feature_that_is_enabled_while_its_groups_are_down_is_not_confirmed_ag
 @pytest.mark.parametrize(
     ("diagnosis", "served_s", "verdict", "by_itself", "expected"),
     [
-        (None, 1.0, Verdict.OPEN, True, True),
-        (None, 1.0, Verdict.OPEN, False, False),
-        (None, 1.0, Verdict.REQUEST, True, False),
-        (None, UNRELATED_AFTER_S + 1, Verdict.OPEN, True, False),
-        (Diagnosis(Verdict.DEVICE), 1.0, Verdict.OPEN, True, False),
-        (CRASH, 1.0, Verdict.OPEN, True, False),
+        (None, 1.0, BlameVerdict.OPEN, True, True),
+        (None, 1.0, BlameVerdict.OPEN, False, False),
+        (None, 1.0, BlameVerdict.REQUEST, True, False),
+        (None, UNRELATED_AFTER_S + 1, BlameVerdict.OPEN, True, False),
+        (Diagnosis(BlameVerdict.DEVICE), 1.0, BlameVerdict.OPEN, True, False),
+        (CRASH, 1.0, BlameVerdict.OPEN, True, False),
     ],
 )
 def test_only_repeated_unexplained_crashes_lead_to_safe_mode(board, diagnosis, served_s, verdict, by_itself, expected):
@@ -79,7 +83,7 @@ def test_a_check_that_its_rank_does_not_survive_is_blamed_for_that_epoch_only(tm
     files.blame_unfinished_check(4, "out of memory")
     assert not files.read()["kv-audit"].is_off
     files.blame_unfinished_check(3, "SIGSEGV")
-    assert [files.diagnose(epoch) for epoch in (3, 4)] == [Diagnosis(Verdict.FEATURE, "kv-audit"), None]
+    assert [files.diagnose(epoch) for epoch in (3, 4)] == [Diagnosis(BlameVerdict.FEATURE, "kv-audit"), None]
 
 
 def test_a_feature_that_crashes_have_switched_off_is_checked_again_ever_more_seldom(board):

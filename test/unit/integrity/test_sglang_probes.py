@@ -16,7 +16,7 @@ from sglang.srt.managers import io_struct
 from kevlar_testing.event_loops import run_virtual
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.blame import Judge
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import BlameVerdict
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
 from sglang_kevlar.integrity import sglang_probes
@@ -116,7 +116,7 @@ async def test_a_poison_probe_is_not_repeated_and_no_client_is_blamed(world):
     world.abort(type="abort", err_type=POISON_ERR_TYPE)
     with pytest.raises(InconclusiveError):
         await probe
-    assert world.judge.incident(0, 1).verdict is Verdict.REQUEST
+    assert world.judge.incident(0, 1).verdict is BlameVerdict.REQUEST
     world.channel.lifecycle.features_off = frozenset({"kv-audit", "known-answer-audit"})  # as its next epoch reports
     with pytest.raises(InconclusiveError, match="switched off"):
         await (await world.begin())

@@ -8,7 +8,7 @@ import pytest
 
 from kevlar_testing.fakes.scripted_group import RANKS, SLOTS, Group
 from sglang_kevlar.core.circuit_breaker import LONGEST
-from sglang_kevlar.core.evidence import Verdict
+from sglang_kevlar.core.evidence import BlameVerdict
 from sglang_kevlar.core.recovery import PROBATION_S, Obstacle
 from sglang_kevlar.rank_reuse.reset_method import (
     IDLE_TIMEOUT_S,
@@ -108,8 +108,8 @@ def test_an_unexplained_exception_needs_new_processes_until_the_group_has_served
     assert found == [("reset", "off"), *[("new_processes", "probation")] * 2, ("reset", "off")]
 
 
-@pytest.mark.parametrize(("verdict", "resets"), [(Verdict.REQUEST, 10), (Verdict.LOAD, MAX_LOAD_RESETS)])
-def test_a_request_explains_any_number_of_exceptions_and_the_load_a_few(verdict: Verdict, resets: int) -> None:
+@pytest.mark.parametrize(("verdict", "resets"), [(BlameVerdict.REQUEST, 10), (BlameVerdict.LOAD, MAX_LOAD_RESETS)])
+def test_a_request_explains_any_number_of_exceptions_and_the_load_a_few(verdict: BlameVerdict, resets: int) -> None:
     group, methods = Group(), []
     for _ in range(10):
         group.raise_on_all(verdict=verdict)

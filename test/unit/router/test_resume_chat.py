@@ -448,7 +448,7 @@ def test_reasoning_is_not_continued_if_the_grammar_constrains_it(grammar: Json, 
     choice.add_piece(Piece(REASONING, "so"))
     steps = chat_plan.steps(CHAT | grammar, choice, facts(), settings(), EarlierAttempts())
     assert max(step.kept for step in steps) == kept
-    assert chat_plan.needs_luck(CHAT | grammar, facts(), settings(holds_structured_output=True)) == (not kept)
+    assert chat_plan.needs_replay(CHAT | grammar, facts(), settings(holds_structured_output=True)) == (not kept)
 
 
 def test_generate_does_not_continue_a_value_under_a_grammar() -> None:

@@ -10,7 +10,7 @@ import pytest
 from kevlar_testing.fakes import failing_members
 from kevlar_testing.fakes.supervised_group import Group
 from kevlar_testing.waiting import eventually
-from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
+from sglang_kevlar.core.evidence import BlameVerdict, Diagnosis, FailureFacts
 from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.runtime.switch_files import SwitchFiles
 
@@ -52,7 +52,7 @@ def test_an_injected_exception_is_no_crash_of_the_group(group: Group) -> None:
 
 def test_the_last_words_of_a_library_that_aborts_blame_the_device(group: Group) -> None:
     facts, cause, _ = fail_once(group, failing_members.abort_when_told, f"terminate called after {ECC_ERROR}")
-    assert (facts.exit_status, facts.diagnosis) == (-signal.SIGABRT, Diagnosis(Verdict.DEVICE))
+    assert (facts.exit_status, facts.diagnosis) == (-signal.SIGABRT, Diagnosis(BlameVerdict.DEVICE))
     assert cause.startswith("a GPU has failed: rank0")
 
 

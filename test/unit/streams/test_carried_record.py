@@ -304,7 +304,7 @@ def test_full_queue_refuses_a_resumed_request_as_any_other(
 
 def test_known_poison_request_is_refused_with_a_record_too(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
     cut = cut_of(pod)
-    monkeypatch.setattr(pod.manager.failover.dispatcher.judge.convicted, "find", lambda _: "It was poison.")
+    monkeypatch.setattr(pod.manager.failover.dispatcher.detector.refused, "find", lambda _: "It was poison.")
     assert "It was poison" in cut.post(pod.url).text and pod.requests == []
 
 
@@ -312,7 +312,7 @@ def test_suspect_that_returns_with_a_record_is_judged_as_any_retry(
     pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cut, arrivals = cut_of(pod), []
-    monkeypatch.setattr(pod.manager.failover.dispatcher.judge, "on_arrival", arrivals.append)
+    monkeypatch.setattr(pod.manager.failover.dispatcher.detector, "on_arrival", arrivals.append)
     cut.continued(pod.url)
     assert len(arrivals) == 1
 

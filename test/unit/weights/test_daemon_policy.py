@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sglang_kevlar.config.plan import EXIT_WEIGHTS_GONE
-from sglang_kevlar.core.evidence import Diagnosis, FailureFacts, Verdict
+from sglang_kevlar.core.evidence import BlameVerdict, Diagnosis, FailureFacts
 from sglang_kevlar.core.feature_switches import UNRELATED_AFTER_S
 from sglang_kevlar.runtime.supervisor.controller import EpochEnd
 from sglang_kevlar.weights.daemons.policy import (
@@ -20,7 +20,7 @@ CRASH = EpochEnd("a crash")
 HANG = EpochEnd("a hang", by_itself=False)
 KILL = EpochEnd("a kill", by_itself=False, facts=FailureFacts(is_from_outside=True))
 RESTART = EpochEnd("a restart", planned=True, by_itself=False)
-HARDWARE = EpochEnd("Xid 79", facts=FailureFacts(diagnosis=Diagnosis(Verdict.DEVICE)))
+HARDWARE = EpochEnd("Xid 79", facts=FailureFacts(diagnosis=Diagnosis(BlameVerdict.DEVICE)))
 ON_ANOTHER_NODE = EpochEnd("node 1: a crash", by_itself=False, kind="exit")
 
 

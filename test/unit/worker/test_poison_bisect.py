@@ -13,7 +13,7 @@ import pytest
 from kevlar_testing.fakes.frontend_fakes import tokenized
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
 from sglang_kevlar.worker import poison_bisect
-from sglang_kevlar.worker.batch_limiter import BatchRecorder
+from sglang_kevlar.worker.batch_limiter import BatchTracker
 from sglang_kevlar.worker.poison_bisect import (
     PoisonBisect,
     Req,
@@ -145,7 +145,7 @@ def test_no_request_is_blamed_if_all_pass() -> None:
 @pytest.mark.parametrize(("error", "is_load"), [("CUDA out of memory.", True), ("another fault", False)])
 def test_a_batch_is_too_large_if_memory_ran_out_and_all_its_requests_pass_in_smaller_ones(error, is_load) -> None:
     scheduler, records = Scheduler(lambda req: len(scheduler.running) > 2), []
-    scheduler.batches = BatchRecorder(records.append)
+    scheduler.batches = BatchTracker(records.append)
 
     def fail(batch: ScheduleBatch) -> None:
         raise ValueError(error)

@@ -15,7 +15,7 @@ from kevlar_testing.fakes.beats import Beats
 from kevlar_testing.fakes.scheduler_fakes import TextRequest, enqueue, idle_worker, queue_of
 from sglang_cpu import torchvision_shim
 from sglang_kevlar.core import clock
-from sglang_kevlar.worker.batch_limiter import BatchRecorder
+from sglang_kevlar.worker.batch_limiter import BatchTracker
 from sglang_kevlar.worker.pass_times import PassTimes
 
 torchvision_shim.install()
@@ -97,7 +97,7 @@ def scheduler(monkeypatch: pytest.MonkeyPatch) -> Any:
     made.batch_result_processor = SimpleNamespace(_maybe_update_reasoning_tokens=lambda req, ids: None)
     made._forced = ForcedDecode(idle_worker())
     made._running_batch_tokens = deque(maxlen=2)
-    made.batches = BatchRecorder(lambda record: None)
+    made.batches = BatchTracker(lambda record: None)
     made._pass_times, made.device, made.server_args = PassTimes(), "cpu", SimpleNamespace(nnodes=1)
     made.sent = []
     made.sent_to_detokenizer = []

@@ -11,7 +11,7 @@ import pytest
 from kevlar_testing.fakes.scheduler_fakes import idle_worker
 from kevlar_testing.release_lines import IS_BEFORE_1_0_2
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.worker.batch_limiter import BatchRecorder
+from sglang_kevlar.worker.batch_limiter import BatchTracker
 from sglang_kevlar.worker.pass_times import PassTimes
 
 torchvision_shim.install()
@@ -43,7 +43,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     def init_failover(self: Any) -> None:
         self._running_batch_tokens, self._forced = deque(), ForcedDecode(idle_worker())
-        self.batches = BatchRecorder(lambda record: None)
+        self.batches = BatchTracker(lambda record: None)
         self._pass_times, self.is_generation = PassTimes(), False  # so no self-check runs
 
     monkeypatch.setattr(Scheduler, "__init__", lambda *_: recorded.append("SGLang.init"))

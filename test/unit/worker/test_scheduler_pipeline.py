@@ -12,7 +12,7 @@ from kevlar_testing.fakes.beats import Beats
 from kevlar_testing.fakes.scheduler_fakes import TextRequest, idle_worker
 from kevlar_testing.release_lines import needs_1_0_2
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.worker.batch_limiter import BatchRecorder
+from sglang_kevlar.worker.batch_limiter import BatchTracker
 from sglang_kevlar.worker.pass_times import PassTimes
 
 torchvision_shim.install()
@@ -47,7 +47,7 @@ def test_only_a_later_stage_reports_a_wait_phase(monkeypatch: pytest.MonkeyPatch
     beats = Beats()
     monkeypatch.setattr(KevlarScheduler, "heartbeat", beats)
     stage._later_stage, stage._running_batch_tokens = later, deque(maxlen=2)
-    stage.batches = BatchRecorder(lambda record: None)
+    stage.batches = BatchTracker(lambda record: None)
     stage._forced, stage._pass_times = ForcedDecode(idle_worker()), PassTimes()
 
     stage.ingest_requests()

@@ -138,8 +138,8 @@ class RelayedRequest(InFlight):
     @property
     def resume_kind(self) -> ResumeKind:
         kind, stream, facts = super().resume_kind, self.stream, self.first_facts
-        is_replayed = kind is ResumeKind.APPROXIMATE and stream and facts and stream.prefers_replay(facts)
-        return ResumeKind.UNSAFE if is_replayed else kind
+        is_restored = kind is ResumeKind.APPROXIMATE and stream and facts and stream.prefers_replay(facts)
+        return ResumeKind.UNSAFE if is_restored else kind
 
     @property
     def may_be_sent_again(self) -> bool:

@@ -12,7 +12,7 @@ from functools import reduce
 from msgspec.structs import replace
 
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.core.batch_sizes import BatchRecord
+from sglang_kevlar.core.batch_sizes import LastBatches
 from sglang_kevlar.core.evidence import FailureFacts, site_of
 from sglang_kevlar.core.failure_detection import SUPERVISOR
 from sglang_kevlar.runtime.monitor.heartbeat import HeartbeatReader
@@ -43,7 +43,7 @@ class FailureWatch:
         records = [record for page in self._pages if (record := page.read_batches()) is not None]
         for page in self._pages:
             page.close()
-        batch = reduce(BatchRecord.merged, records) if records else None
+        batch = reduce(LastBatches.merged, records) if records else None
         return replace(facts, batch=batch, diagnosis=facts.diagnosis or self._switches.diagnose(self._epoch))
 
     def _on_this_host(self, reported: FailureFacts) -> FailureFacts:

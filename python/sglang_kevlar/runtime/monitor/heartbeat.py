@@ -17,7 +17,7 @@ from functools import lru_cache
 import msgspec
 
 from sglang_kevlar.config.plan import Paths
-from sglang_kevlar.core.batch_sizes import BatchRecord, BatchSize
+from sglang_kevlar.core.batch_sizes import BatchSize, LastBatches
 from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.heartbeat import (
     BATCHES_LAYOUT,
@@ -87,7 +87,7 @@ class HeartbeatWriter:
         """Within the current phase, a wait for the GPU begins or ends."""
         self._page[WAITS_FOR_DEVICE_OFFSET] = is_waiting
 
-    def batches(self, record: BatchRecord | None) -> None:
+    def batches(self, record: LastBatches | None) -> None:
         """None withdraws the record."""
         if record is None:
             self._page[BATCHES_OFFSET] = False
@@ -171,14 +171,14 @@ class HeartbeatReader:
                 break
         return self._last
 
-    def read_batches(self) -> BatchRecord | None:
+    def read_batches(self) -> LastBatches | None:
         """What the rank has written last. After its exit, this needs an earlier `read`, which has mapped the page."""
         if self._page is None:
             return None
         exists, tokens, requests, good_tokens, good_requests, is_too_large = BATCHES_LAYOUT.unpack_from(
             self._page, BATCHES_OFFSET
         )
-        record = BatchRecord(BatchSize(tokens, requests), BatchSize(good_tokens, good_requests), is_too_large)
+        record = LastBatches(BatchSize(tokens, requests), BatchSize(good_tokens, good_requests), is_too_large)
         return record if exists else None
 
     def read_crash(self) -> FailureFacts | None:

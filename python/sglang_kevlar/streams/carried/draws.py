@@ -1,4 +1,4 @@
-"""Records the random ids and the times that SGLang's endpoints put into events, and repeats them in a replay."""
+"""Records the random ids and the times that SGLang's endpoints put into events, and repeats them in a restore."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def _uuid4() -> uuid.UUID:
 
 @functools.cache
 def install() -> None:
-    """Replace the sources of these values in SGLang's modules. A source that is missed only makes a replay differ,
+    """Replace the sources of these values in SGLang's modules. A source that is missed only makes a restore differ,
     which is then refused."""
     from sglang.srt.entrypoints import harmony_utils
     from sglang.srt.entrypoints.anthropic import serving as anthropic_serving

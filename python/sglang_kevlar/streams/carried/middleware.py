@@ -104,7 +104,7 @@ class CarriedRecordMiddleware:
         self, scope: Scope, request: _Request, send: Send, lines: Lines, history: History | None, point: ResumePoint
     ) -> None:
         progress = CarriedProgress(self._failover, self._adapter_identity, lines, history, point.event_bytes)
-        # The replay's events must not be held back for a first token, because they are checked when it ends.
+        # The restore's events must not be held back for a first token, because they are checked when it ends.
         scope[SCOPE_KEY] = RequestOutcome(carried=progress, first_token=history is not None)
         request.on_new_binding = progress.bind
         draws.current.set(progress.draws)
@@ -168,7 +168,7 @@ class _Request:
 
 
 class _Response:
-    """Puts the lines before the events. A resumed stream begins only when the replay has given the client's events."""
+    """Puts the lines before the events. A resumed stream begins only when the restore has given the client's events."""
 
     def __init__(
         self, scope: Scope, receive: Receive, send: Send, progress: CarriedProgress, point: ResumePoint

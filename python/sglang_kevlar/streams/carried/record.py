@@ -1,4 +1,4 @@
-"""Records a stream's outputs as the items of a carried record, and gives an earlier server's items to the replay."""
+"""Records a stream's outputs as the items of a carried record, and gives an earlier server's items to the restore."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.streams.carried.draws import Draws
 from sglang_kevlar.streams.carried.lines import Binding, History, Item, Lines, Origin, Output, Text
 from sglang_kevlar.streams.resumable import messages
-from sglang_kevlar.streams.resumable.progress import Arrived, Progress, Recorded, ReplayError, take_messages
+from sglang_kevlar.streams.resumable.progress import Arrived, Progress, Recorded, RestoreError, take_messages
 from sglang_kevlar.upstream.adapter import messages_api, outputs_api
 
 #: The fields of a batch that have a value in only some rows. Such a row is recorded whole.
@@ -64,12 +64,12 @@ class _Part:
     times: dict[str, float] = field(default_factory=dict)
     #: `_changing_state` as of the last whole message that this server has recorded
     state: object = None
-    #: in a replay: the last whole message, which completes each `Text`
+    #: in a restore: the last whole message, which completes each `Text`
     whole: tuple[Any, TakeoverState] | None = None
 
 
 class CarriedProgress(Progress):
-    """The record of one response. `ResumableStreamHooks` fill it, and replay the outputs of earlier servers."""
+    """The record of one response. `ResumableStreamHooks` fill it, and restore the outputs of earlier servers."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class CarriedProgress(Progress):
         self._lines = lines
         self._history = history or History()
         #: how many of the history's outputs the endpoint has got
-        self._replayed = 0
+        self._restored = 0
         #: by request id
         self._parts: dict[str, _Part] = {}
         self._numbered: list[_Part] = []
@@ -101,7 +101,7 @@ class CarriedProgress(Progress):
         #: whether the router has got `VOID_LINE`
         self._is_void = False
         self.draws = Draws(self._history.draws, self._unsent.append)
-        #: whether this server may resume the requests, as far as is known before the replay
+        #: whether this server may resume the requests, as far as is known before the restore
         self.is_admitted = history is None
         #: how much of the events that the client has the endpoint has yet to write again
         self.unproven_bytes = event_bytes
@@ -132,7 +132,7 @@ class CarriedProgress(Progress):
         origin = origins.get(0) if len(origins) == 1 else None
         if obj.rid is None and origin is not None:
             obj.rid = origin.rid
-        # The stream may return before its last attempt here is aborted. A replay draws the same id for a response.
+        # The stream may return before its last attempt here is aborted. A restore draws the same id for a response.
         if self.recorded is not None and isinstance(obj.rid, str) and self._failover.journal.get(obj.rid) is not None:
             obj.rid = None
 
@@ -211,9 +211,9 @@ class CarriedProgress(Progress):
             _drop_later_tokens(output)
         # The native API shows times. They go last, so that their order does not depend on which ones a server has.
         times = {name: meta_info.pop(name) for name in [name for name in meta_info if type(meta_info[name]) is float]}
-        if self._replayed < len(self._history.outputs):
-            times = self._history.times.get(self._replayed, part.times)
-            self._replayed += 1
+        if self._restored < len(self._history.outputs):
+            times = self._history.times.get(self._restored, part.times)
+            self._restored += 1
         elif self.unrecordable is None and (taken := _joined(take_messages(part.arrived, output))):
             self._unsent.append(Output(taken, part.number, None if times == part.times else times).shortened())
         part.times = times
@@ -236,9 +236,9 @@ class CarriedProgress(Progress):
             self._is_void = True
         return lines
 
-    # ---- the replay
+    # ---- the restore
 
-    def refusal_before_replay(self, requests: Sequence[SglangRequest]) -> Failure | None:
+    def refusal_before_restore(self, requests: Sequence[SglangRequest]) -> Failure | None:
         failure = self._refusal_of_any_request(requests[0])
         if failure is None and any(map(self._has_other_adapter_files, self._numbered)):
             failure = refusal("it has other weights for the LoRA adapter", "weights")
@@ -250,7 +250,7 @@ class CarriedProgress(Progress):
     def _refusal_of_any_request(self, request: SglangRequest) -> Failure | None:
         """A resumed request goes ahead of those that wait, but is refused whenever a new one would be."""
         dispatcher = self._failover.dispatcher
-        if (told := dispatcher.judge.convicted.find(request.digest)) is not None:
+        if (told := dispatcher.detector.refused.find(request.digest)) is not None:
             return Failure(500, f"an equal request has ended a worker group. {told}", "poison")
         if len(dispatcher.waiting) >= dispatcher.args.hold_queue > 0:
             return Failure(503, "the hold queue is full (see --hold-queue)", "queue_full", RETRY_AFTER_S)
@@ -285,7 +285,7 @@ class CarriedProgress(Progress):
         batch, state = self._decode(part, content)
         limit = part.request.max_new_tokens
         if limit is not None and batch.finished_reasons[0] is None and batch.completion_tokens[0] >= limit:
-            raise ReplayError("it has more tokens than the request may generate here")
+            raise RestoreError("it has more tokens than the request may generate here")
         return number, batch, state
 
     @staticmethod
@@ -309,13 +309,13 @@ class CarriedProgress(Progress):
             state = msgspec.structs.replace(state, correct_drafts=content.correct_drafts)
         return batch, state
 
-    def on_replayed(self, batch: Any, request: SglangRequest) -> None:
+    def on_restored(self, batch: Any, request: SglangRequest) -> None:
         """The router has the message already."""
 
-    def refusal_of_replay(self, rid: str, why: str) -> Failure:
+    def refusal_of_restore(self, rid: str, why: str) -> Failure:
         return refusal(why)
 
-    def refusal_after_replay(self) -> Failure | None:
+    def refusal_after_restore(self) -> Failure | None:
         self._history.outputs.clear()  # they take far more memory than the journal's tokens
         return refusal("it ends before the events that the client has") if self.unproven_bytes else None
 
@@ -333,7 +333,7 @@ def _has_only_tokens(batch: Any, row: int) -> bool:
 
 
 def _joined(taken: list[Any]) -> list[Any]:
-    """With one `Text` for each run of them. A slow client gets many messages as one output, which is replayed in one
+    """With one `Text` for each run of them. A slow client gets many messages as one output, which is restored in one
     event loop iteration."""
     joined: list[Any] = []
     for message in taken:
@@ -345,7 +345,7 @@ def _joined(taken: list[Any]) -> list[Any]:
 
 
 def _drop_later_tokens(output: dict[str, Any]) -> None:
-    """SGLang appends to an output's lists while that waits behind other requests' outputs. No replay would do so."""
+    """SGLang appends to an output's lists while that waits behind other requests' outputs. No restore would do so."""
     meta_info = output["meta_info"]
     count = meta_info["completion_tokens"]
     for fields in (output, meta_info):

@@ -1,4 +1,4 @@
-"""The `ServerPlugin` of carried records. `ResumableStreamsPlugin` supplies the hooks that record and replay."""
+"""The `ServerPlugin` of carried records. `ResumableStreamsPlugin` supplies the hooks that record and restore."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The `RequestHooks` that record a stream's outputs, and replay the record of a lost frontend or a lost server."""
+"""The `RequestHooks` that record a stream's outputs, and restore the record of a lost frontend or a lost server."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.streams.resumable import messages
-from sglang_kevlar.streams.resumable.progress import Progress, Recorded, ReplayError
+from sglang_kevlar.streams.resumable.progress import Progress, Recorded, RestoreError
 from sglang_kevlar.upstream.adapter import outputs_api
 
 #: how many requests of a batch are placed or ended in one event loop iteration
@@ -31,7 +31,7 @@ class ResumableStreamHooks(RequestHooks):
         self._dispatcher = failover.dispatcher
 
     def place(self, request: InFlight) -> bool:
-        """A request that a lost frontend had accepted goes ahead of new ones, after its record is replayed."""
+        """A request that a lost frontend had accepted goes ahead of new ones, after its record is restored."""
         assert isinstance(request, SglangRequest)
         progress = _progress_of(request)
         if progress is None or not progress.add_request(request) or (recorded := progress.recorded) is None:
@@ -43,7 +43,7 @@ class ResumableStreamHooks(RequestHooks):
         else:
             recorded.requests.append(request)
             if len(recorded.requests) == recorded.request_count:
-                self._failover.spawn(self._replay(recorded.requests, progress, recorded))
+                self._failover.spawn(self._restore(recorded.requests, progress, recorded))
         return True
 
     def on_outputs(self, batch: Any, rows: Mapping[int, InFlight]) -> None:
@@ -56,21 +56,21 @@ class ResumableStreamHooks(RequestHooks):
         if recorded:
             messages.write(batch, recorded, {row: rows[row].takeover_state() for row in recorded})
 
-    async def _replay(self, requests: list[SglangRequest], progress: Progress, recorded: Recorded) -> None:
+    async def _restore(self, requests: list[SglangRequest], progress: Progress, recorded: Recorded) -> None:
         """Give the endpoint each recorded output when it asks for the next one. Then let groups resume the requests.
 
         ``requests`` grows meanwhile, by those of a batch that have no output in the record.
         """
-        failure = progress.refusal_before_replay(requests)
+        failure = progress.refusal_before_restore(requests)
         try:
-            if failure is None and await self._replay_outputs(requests, progress, recorded):
-                failure = progress.refusal_after_replay()
-        except (ReplayError, wire.NotEncodableError) as problem:
-            failure = progress.refusal_of_replay(requests[0].entry.rid, str(problem))
+            if failure is None and await self._restore_outputs(requests, progress, recorded):
+                failure = progress.refusal_after_restore()
+        except (RestoreError, wire.NotEncodableError) as problem:
+            failure = progress.refusal_of_restore(requests[0].entry.rid, str(problem))
         recorded.requests = None
         await self._resume(requests, recorded, failure)
 
-    async def _replay_outputs(self, requests: Sequence[SglangRequest], progress: Progress, recorded: Recorded) -> bool:
+    async def _restore_outputs(self, requests: Sequence[SglangRequest], progress: Progress, recorded: Recorded) -> bool:
         """Returns whether the endpoint has handled them all. Raises what `Progress.read` does."""
         for output in recorded.outputs:
             await recorded.wanted()
@@ -82,18 +82,18 @@ class ResumableStreamHooks(RequestHooks):
                     if not self._is_in_flight(requests[number]):  # it was aborted
                         recorded.leave()
                         return False
-                    await self._replay_message(requests[number], progress, batch, state)
+                    await self._restore_message(requests[number], progress, batch, state)
         if recorded.outputs:
             await recorded.wanted()
         return not recorded.left
 
-    async def _replay_message(
+    async def _restore_message(
         self, request: SglangRequest, progress: Progress, batch: Any, state: TakeoverState
     ) -> None:
         entry = request.entry
         batch.rids[0] = entry.rid
         self._failover.journal.take_over(entry, outputs_api.tokens(batch, 0), state)
-        progress.on_replayed(batch, request)
+        progress.on_restored(batch, request)
         if state.is_shown:
             batch.customized_info = {}  # see `OutputMixin.deliver`
         assert request.outcome is not None
@@ -104,7 +104,7 @@ class ResumableStreamHooks(RequestHooks):
             self._dispatcher.close(entry)
 
     async def _resume(self, requests: Sequence[SglangRequest], recorded: Recorded, failure: Failure | None) -> None:
-        """Place the requests that have not ended in the replay, or end them as the record or ``failure`` says."""
+        """Place the requests that have not ended in the restore, or end them as the record or ``failure`` says."""
         dispatcher = self._dispatcher
         if failure is None and recorded.failure is not None:
             failure = Failure(*recorded.failure)  # type: ignore[arg-type]
@@ -118,7 +118,7 @@ class ResumableStreamHooks(RequestHooks):
                     else:
                         self._failover.journal.end_takeover(request.entry)
                         request.waits_since = clock.monotonic()
-                        dispatcher.judge.on_arrival(request)  # a record does not clear a suspect
+                        dispatcher.detector.on_arrival(request)  # a record does not clear a suspect
                         dispatcher.place_first(request)
             await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""Records the outputs of a resumable stream before its endpoint receives them, so that a peer can replay them.
+"""Records the outputs of a resumable stream before its endpoint receives them, so that a peer can restore them.
 
 An endpoint produces the same events from the same request and the same outputs. So a peer needs only those two: it runs
 the endpoint again on the recorded outputs, and gets the same events with the same ids. The tokenizer manager's outputs
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 FailureValues = tuple[int, str, str, int | None]
 
 
-class ReplayError(Exception):
-    """A recorded message cannot be replayed here. The message is a clause."""
+class RestoreError(Exception):
+    """A recorded message cannot be restored here. The message is a clause."""
 
 
 class Arrived(NamedTuple):
@@ -50,16 +50,16 @@ def take_messages(arrived: list[Arrived], output: Any) -> list[Any]:
 
 
 class Recorded:
-    """The outputs that a lost frontend recorded. They are replayed to the endpoint before any new output."""
+    """The outputs that a lost frontend recorded. They are restored to the endpoint before any new output."""
 
     def __init__(
         self, outputs: Sequence[Sequence[Any]], ended: bool, failure: FailureValues | None, request_count: int = 0
     ) -> None:
         """``outputs``: the messages of each (`Progress.read`)."""
         self.outputs = outputs
-        #: The replay begins when the endpoint has submitted so many requests. 0 if there is nothing to replay.
+        #: The restore begins when the endpoint has submitted so many requests. 0 if there is nothing to restore.
         self.request_count = request_count or (1 if outputs or ended else 0)
-        #: the requests that wait for the end of the replay, in the order of their submission; None after that end
+        #: the requests that wait for the end of the restore, in the order of their submission; None after that end
         self.requests: list[SglangRequest] | None = []
         #: whether the run had ended, so that no further output can come
         self.ended = ended
@@ -108,7 +108,7 @@ class Progress:
         return self._record is not None
 
     @property
-    def is_replayed(self) -> bool:
+    def is_restored(self) -> bool:
         return self.recorded is not None and bool(self.recorded.outputs)
 
     def forget_output(self) -> None:
@@ -142,27 +142,27 @@ class Progress:
         self.arrived.append(Arrived(message, position))
 
     def read(self, message: Any) -> tuple[int, Any, TakeoverState]:
-        """Decode the next message of the replay. Returns the number of its request, and what `messages.read` does.
+        """Decode the next message of the restore. Returns the number of its request, and what `messages.read` does.
 
-        Raises ReplayError and `wire.NotEncodableError`.
+        Raises RestoreError and `wire.NotEncodableError`.
         """
         batch, state = messages.read(message)
         return 0, batch, state
 
-    def on_replayed(self, batch: Any, request: SglangRequest) -> None:
+    def on_restored(self, batch: Any, request: SglangRequest) -> None:
         """The message is in the journal. This frontend's own peers need it too."""
         if self.is_recorded:
             messages.write(batch, {0: self}, {0: request.takeover_state()})
 
-    def refusal_before_replay(self, requests: Sequence[SglangRequest]) -> Failure | None:
+    def refusal_before_restore(self, requests: Sequence[SglangRequest]) -> Failure | None:
         return None
 
-    def refusal_of_replay(self, rid: str, why: str) -> Failure:
+    def refusal_of_restore(self, rid: str, why: str) -> Failure:
         """`read` has raised."""
         message = f"request {rid}: the record from its lost frontend cannot be replayed: {why}"
         return Failure(500, message, "not_continuable")
 
-    def refusal_after_replay(self) -> Failure | None:
+    def refusal_after_restore(self) -> Failure | None:
         return None
 
     async def watch(self, outputs: AsyncGenerator[Any]) -> AsyncGenerator[Any]:

@@ -33,7 +33,7 @@ MAX_CHUNK_BYTES = 64 << 10
 ABORT_GRACE_S = 10.0
 #: Makes a browser reconnect after 1000 ms. `sglang_kevlar.client` also reconnects when an event has this line.
 RECONNECT_LINE = b"retry: 1000\n"
-#: Path suffix of the Responses API. Its events contain random ids, which would differ in a replay.
+#: Path suffix of the Responses API. Its events contain random ids, which would differ in a restore.
 RESPONSES_PATH = "/v1/responses"
 
 
@@ -70,7 +70,7 @@ class Run:
         #: Whether this run was ended because a peer has the same request.
         self.superseded = False
         #: The error that tells clients to reconnect, once this frontend has handed the run over at shutdown.
-        self.handover_failure: Failure | None = None
+        self.takeover_failure: Failure | None = None
         self._requests = requests
         #: The ``http.response.start`` message, or None until the endpoint has sent it.
         self.start: Message | None = None
@@ -253,7 +253,7 @@ class Run:
     # ---- the clients' side
 
     async def wait_for_event(self, last_id: str | None) -> None:
-        """Wait until the replay reaches the event ``last_id``, which the client received from another frontend."""
+        """Wait until the restore reaches the event ``last_id``, which the client received from another frontend."""
         with contextlib.suppress(BadEventIdError):
             position = None if last_id is None else parse_id(last_id, self.stream_id)
             while position is not None and position.tokens <= self._base and not self._has_reached(position):
@@ -322,8 +322,8 @@ class Reader(Response):
             if run.start is None:
                 if run.failure is not None:
                     raise run.failure
-                if run.handover_failure is not None:
-                    await response.fail(run.handover_failure)
+                if run.takeover_failure is not None:
+                    await response.fail(run.takeover_failure)
                     return
                 await run.changed()
                 continue
@@ -342,8 +342,8 @@ class Reader(Response):
             elif log.complete:
                 await response.send({"type": "http.response.body", "body": b"", "more_body": False})
                 return
-            elif run.handover_failure is not None:
-                await response.fail(run.handover_failure, RECONNECT_LINE if run.numbered else b"")
+            elif run.takeover_failure is not None:
+                await response.fail(run.takeover_failure, RECONNECT_LINE if run.numbered else b"")
                 return
             elif run.retained.gone is not None:
                 raise IncompleteResponseError(f"request {run.retained.rid}: {run.retained.gone}")

@@ -18,7 +18,7 @@ from sglang_kevlar.streams.resumable.middleware import ResumableStreamMiddleware
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.resumable.run import Run
 
-_HANDED_OVER = Failure(
+_RELEASED = Failure(
     503,
     "this server is shutting down, and a peer resumes the response: ask again with the same Idempotency-Key",
     "shutdown",
@@ -30,7 +30,7 @@ class ResumableStreamsPlugin(ServerPlugin):
     def __init__(self, runs: ResumableStreams) -> None:
         self._runs = runs
         #: runs that other frontends resume after this one has shut down
-        self._handed_over: list[Run] = []
+        self._released: list[Run] = []
 
     def request_hooks(self) -> Sequence[MakeHooks]:
         return [ResumableStreamHooks]
@@ -50,15 +50,15 @@ class ResumableStreamsPlugin(ServerPlugin):
     def count_draining(self) -> int:
         return self._runs.draining_count
 
-    def hand_over(self) -> Sequence[str]:
+    def release_requests(self) -> Sequence[str]:
         runs = self._runs.migratable_runs
         for run in runs:
             run.leave()
-        self._handed_over += runs
+        self._released += runs
         return [run.generation_rid for run in runs]
 
     def on_stopped(self) -> None:
         """The peers know by now that this frontend is leaving, so a client that retries there finds its request."""
-        for run in self._handed_over:
-            run.handover_failure = _HANDED_OVER
+        for run in self._released:
+            run.takeover_failure = _RELEASED
             run.wake()

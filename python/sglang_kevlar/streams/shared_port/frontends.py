@@ -236,5 +236,5 @@ class SharedPortFrontends:
 
     def poison_found(self, digest: bytes, refusal: str, epochs: list[EpochId]) -> None:
         """Another frontend has refused a poison request, see `RequestHooks.on_poison`."""
-        self._dispatcher.judge.convicted.add(digest, refusal)
-        self._dispatcher.judge.on_poison_elsewhere(epochs)
+        self._dispatcher.detector.refused.add(digest, refusal)
+        self._dispatcher.detector.on_poison_elsewhere(epochs)

@@ -27,9 +27,9 @@ class ChatStream(RelayedStream):
     ) -> None:
         request = chat_request.as_worker_reads(request, facts)
         super().__init__(path, body, request, facts, settings)
-        self._needs_luck = chat_plan.needs_luck(request, facts, settings)
+        self._needs_replay = chat_plan.needs_replay(request, facts, settings)
         self._progress = ChatProgress()
-        if self._needs_luck and sampling.accepts_seed(request, facts):
+        if self._needs_replay and sampling.accepts_seed(request, facts):
             seed = sampling.new_seed()
             self.first_body = chat_request.body_with_seed(body, request, seed)
             self.request = request | {"seed": seed}
@@ -48,7 +48,7 @@ class ChatStream(RelayedStream):
         )
 
     def why_unprotected(self, facts: ServerFacts) -> Literal["field", "replay"] | None:
-        return "field" if chat_request.lost_parameter(self.request) else "replay" if self._needs_luck else None
+        return "field" if chat_request.lost_parameter(self.request) else "replay" if self._needs_replay else None
 
     def prefers_replay(self, facts: ServerFacts) -> bool:
         return chat_request.has_grammar(self.request) and sampling.is_repeatable(self.request, facts)

@@ -1,7 +1,7 @@
 """Decides by which requests, and in which order, one choice of a chat is resumed.
 
 `PLAN` lists the methods for each place in which a stream can be cut. `steps` reads one row after a cut, and
-`needs_luck` reads every row that a request can reach before its stream begins.
+`needs_replay` reads every row that a request can reach before its stream begins.
 
 A plain replay, which must sample the delivered part again by luck, is the last resort. Only under a grammar it comes
 first if the client has asked for repeatable output, because it is exact when it succeeds.
@@ -223,7 +223,7 @@ PLAN = {
 }
 
 
-def needs_luck(request: Request, facts: ServerFacts, settings: ResumeSettings) -> bool:
+def needs_replay(request: Request, facts: ServerFacts, settings: ResumeSettings) -> bool:
     """Whether the stream can be cut in a place from which it resumes only if the worker samples the same again."""
     chat = _Chat(request, facts, settings)
     return not all(

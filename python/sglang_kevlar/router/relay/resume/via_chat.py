@@ -140,7 +140,7 @@ class ChatLikeStream(TypedEventStream):
             chat = next(iter(self.chat_requests(facts)))
         except (UntranslatableError, AttributeError, LookupError, TypeError, ValueError):  # it is not validated
             return "replay"
-        return "replay" if chat_plan.needs_luck(chat, facts, self.settings) else None
+        return "replay" if chat_plan.needs_replay(chat, facts, self.settings) else None
 
     async def chats_by_prompt(self, worker: Worker, chats: Iterable[Event]) -> ChatsByPrompt:
         """Those of ``chats``, which come from `chat_requests`, that the worker can continue."""
