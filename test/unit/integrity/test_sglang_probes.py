@@ -15,7 +15,7 @@ from sglang.srt.managers import io_struct
 
 from kevlar_testing.event_loops import run_virtual
 from sglang_kevlar.config.plan import KevlarArgs
-from sglang_kevlar.core.blame import Judge
+from sglang_kevlar.core.blame import PoisonDetector
 from sglang_kevlar.core.evidence import BlameVerdict
 from sglang_kevlar.core.journal import Journal
 from sglang_kevlar.core.resume_state import POISON_ERR_TYPE
@@ -33,8 +33,10 @@ class World:
         self.sent = []
         lifecycle = SimpleNamespace(features_off=frozenset())
         self.channel = SimpleNamespace(group=0, epoch=1, closed=False, lifecycle=lifecycle)
-        self.judge = Judge(KevlarArgs(), Journal(KevlarArgs(), "f"))
-        dispatcher = SimpleNamespace(all_have_resumed=lambda: True, may_run_suspect=lambda: False, judge=self.judge)
+        self.detector = PoisonDetector(KevlarArgs(), Journal(KevlarArgs(), "f"))
+        dispatcher = SimpleNamespace(
+            all_have_resumed=lambda: True, may_run_suspect=lambda: False, detector=self.detector
+        )
         groups = SimpleNamespace(send=lambda _, message: self.sent.append(message))
         self.control = SimpleNamespace(is_idle=lambda: True, paused=False)
         self.probes = SglangProbes(
@@ -116,7 +118,7 @@ async def test_a_poison_probe_is_not_repeated_and_no_client_is_blamed(world):
     world.abort(type="abort", err_type=POISON_ERR_TYPE)
     with pytest.raises(InconclusiveError):
         await probe
-    assert world.judge.incident(0, 1).verdict is BlameVerdict.REQUEST
+    assert world.detector.incident(0, 1).verdict is BlameVerdict.REQUEST
     world.channel.lifecycle.features_off = frozenset({"kv-audit", "known-answer-audit"})  # as its next epoch reports
     with pytest.raises(InconclusiveError, match="switched off"):
         await (await world.begin())
@@ -125,11 +127,11 @@ async def test_a_poison_probe_is_not_repeated_and_no_client_is_blamed(world):
 @in_a_world
 async def test_the_judge_knows_of_a_probe_until_it_has_ended(world):
     probe = await world.begin()
-    assert world.judge._probed == [(0, 1)]
+    assert world.detector._probed == [(0, 1)]
     world.abort()
     with pytest.raises(InconclusiveError):
         await probe
-    assert world.judge._probed == []
+    assert world.detector._probed == []
 
 
 @in_a_world
