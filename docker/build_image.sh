@@ -23,10 +23,10 @@ if [ -z "${builder:-}" ]; then
 fi
 
 if [ -n "${DEBOOTSTRAP:-}" ]; then
-    base=localhost/debian:bookworm-minbase
+    base=localhost/debian:trixie-minbase
     scratch=$(mktemp -d)
     trap 'rm -rf "$scratch"' EXIT
-    debootstrap --variant=minbase --include=ca-certificates bookworm "$scratch/root" "$DEBOOTSTRAP"
+    debootstrap --variant=minbase --include=ca-certificates trixie "$scratch/root" "$DEBOOTSTRAP"
     rm -rf "$scratch"/root/var/cache/apt/*.bin "$scratch"/root/var/cache/apt/archives/*.deb "$scratch"/root/var/lib/apt/lists/*
     container=$(buildah from scratch)
     buildah add --quiet "$container" "$scratch/root" / >/dev/null
