@@ -19,6 +19,7 @@ MANUAL = [ROOT / "README.md", *(page for page in sorted((ROOT / "docs").rglob("*
 FLAG = r"--[a-z][a-z0-9-]*[a-z0-9]"
 #: Flags of other programs, such as Docker, that the manual names.
 OTHER_PROGRAMS_FLAGS = {
+    "--build-arg",
     "--init",
     "--ipc",
     "--no-healthcheck",
