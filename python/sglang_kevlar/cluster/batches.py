@@ -41,7 +41,7 @@ def _rows(batch: Any, chosen: list[int], count: int) -> Any:
         elif name == "pooled_hidden_states" and len(value) == 1:
             # This field has one tensor with a row for each request.
             fields[name] = [value[0][chosen]]
-        elif name != "time_stats":  # this field is not sent, see `cluster.wire`
+        else:
             raise UnknownShapeError(
                 f"{type(batch).__name__}.{name} does not have one value for each of {count} requests"
             )

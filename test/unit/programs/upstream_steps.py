@@ -145,9 +145,7 @@ def print_tool_calls() -> None:
         return joined(calls + parser.parse_stream_end()[1])
 
     def parse(array, piece):
-        if hasattr(array, "parse_streaming_segments"):  # as SGLang 1.0's endpoints do
-            return array.parse_streaming_segments(piece, tools)
-        return [array.parse_streaming_increment(piece, tools)]
+        return array.parse_streaming_segments(piece, tools)  # as SGLang's endpoints do
 
     found = {}
     for name in FunctionCallParser.ToolCallParserEnum:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
 
 from kevlar_testing.event_loops import run_with_io
 from kevlar_testing.fakes.upstream_app import MESSAGES, REQUESTS, StubManager, serving
+from sglang_kevlar.server import client_errors
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 
 CHAT = REQUESTS["/v1/chat/completions"]
@@ -24,13 +26,13 @@ def served() -> Iterator[tuple[Any, StubManager]]:
         yield app, manager
 
 
-def post(served: tuple[Any, StubManager], path: str, body: Any, kind: str = JSON) -> httpx.Response:
+def post(served: tuple[Any, StubManager], path: str, body: Any) -> httpx.Response:
     content = body if isinstance(body, bytes) else json.dumps(body).encode()
 
     async def request() -> httpx.Response:
         transport = httpx.ASGITransport(served[0], raise_app_exceptions=False)
         async with httpx.AsyncClient(transport=transport, base_url="http://x") as client:
-            return await client.post(path, content=content, headers={"Content-Type": kind})
+            return await client.post(path, content=content, headers={"Content-Type": JSON})
 
     return run_with_io(request())
 
@@ -47,6 +49,12 @@ def post(served: tuple[Any, StubManager], path: str, body: Any, kind: str = JSON
 def test_a_value_that_sglang_cannot_use_is_named_in_the_error(served: Any, path: str, body: Any, named: str) -> None:
     answer = post(served, path, body)
     assert answer.status_code == 400 and named in answer.json()["error"]["message"]
+
+
+def test_the_error_for_a_body_that_is_not_declared_as_json_names_the_header() -> None:
+    scope = {"headers": [(b"content-type", b"text/plain"), (b"content-length", b"2")]}
+    failure = client_errors.mistake(TypeError(), scope, Mock(submitted=False))
+    assert failure is not None and "Content-Type: application/json" in failure.message
 
 
 def test_smallest_max_output_tokens_values_are_served(served: Any) -> None:
