@@ -133,15 +133,12 @@ def serve(
         listen_sockets,
         middleware,
         path_check,
-        path_labels,
         present_limits,
         refused_routes,
-        tool_call_text,
         warmup,
     )
     from sglang_kevlar.server.engine_launch import GroupsEngine
     from sglang_kevlar.server.startup_banner import log_startup_banner
-    from sglang_kevlar.upstream import contract
     from sglang_kevlar.upstream.adapter import http_api
 
     wait_until_active()
@@ -153,14 +150,7 @@ def serve(
     if server_args.enable_ssl_refresh:
         certificates.renew_served()
     middleware.add_outermost(app, ClientConnections, args.stream_keep_alive)
-    if contract.holds_or_warn("stream-fast-path"):
-        from sglang_kevlar.server import fast_path_hooks
-
-        fast_path_hooks.install()
-    if contract.holds_or_warn("path-labels"):
-        path_labels.install()
-    if contract.holds_or_warn("tool-call-text"):
-        tool_call_text.install()
+    _install_optional_patches()
     middleware.install(app, plugins)
     routing_hints.install(app, args)
     endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
@@ -217,6 +207,21 @@ def serve(
             launch_callback=ready,
             **options,
         )
+
+
+def _install_optional_patches() -> None:
+    """Those changes to SGLang's endpoints that the installed release allows."""
+    from sglang_kevlar.server import path_labels, tool_call_text
+    from sglang_kevlar.upstream import contract
+
+    if contract.holds_or_warn("stream-fast-path"):
+        from sglang_kevlar.server import fast_path_hooks
+
+        fast_path_hooks.install()
+    if contract.holds_or_warn("path-labels"):
+        path_labels.install()
+    if contract.holds_or_warn("tool-call-text"):
+        tool_call_text.install()
 
 
 def count_requests(manager: KevlarTokenizerManager) -> None:

@@ -147,7 +147,7 @@ def prepare(
 
     # Resolve the flags, and decide what depends on the model and the host.
     _check_model_path(server_args)
-    owns_model = not any(plugin.leaves_model_to_workers() for plugin in plugins)
+    owns_model = _owns_model(plugins)
     if owns_model:
         _pin_names(paths, server_args, join)
         _pin_files(paths, server_args)
@@ -186,22 +186,19 @@ def prepare(
     plan = msgspec.structs.replace(plan, makes_next=why_no_standby is None, frontends=frontends)
     plan = msgspec.structs.replace(plan, why_no_reset=_why_no_reset(plan, launch, plugins))
     plan = msgspec.structs.replace(plan, why_approximate=why_approximate(used))
-    # The launch of a multi-node server passes that default to its frontend as a flag.
-    is_default = not kevlar.worker_groups and kevlar.hold_timeout == SINGLE_GROUP_HOLD_TIMEOUT_S
-    plan = msgspec.structs.replace(plan, measures_hold_timeout=is_default or "hold_timeout" in left_open)
+    plan = msgspec.structs.replace(plan, measures_hold_timeout=_measures_hold_timeout(kevlar, left_open))
     plan = _with_process_environments(plan, kevlar, server_args)
     if plan.has_weight_daemons:
         _declare_weight_daemons(server_args)
     saved_args.save(paths.server_args, server_args, saved_args.changes_since(environment, search_path))
     write_atomically(paths.plan, msgspec.json.format(msgspec.json.encode(plan), indent=2))
 
-    for reference, commit in hub.commits().items():
-        logger.info("%s is commit %s until the next launch.", reference, commit)
+    _log_commits()
     if kevlar.worker_groups:
         _warn_of_host_limits()
     if join is None:
         text = summary(kevlar, plan.gpu_ids, capacity.devices, why_no_more_groups, why_no_gpu, plan.makes_next)
-        logger.info("SGLang-Kevlar: %s.", _summary_of(plugins) or text)
+        logger.info("SGLang-Kevlar: %s.", _summary_of(plugins, text))
         _warn_of_frontend_limits(plan, why_fewer)
         if owns_model:
             dtype = str(getattr(_model_config(server_args), "dtype", server_args.dtype)).removeprefix("torch.")
@@ -320,6 +317,11 @@ def _pin_names(paths: Paths, server_args: ServerArgs, join: JoinArgs | None) -> 
         hub.pin(name, revision)
 
 
+def _log_commits() -> None:
+    for reference, commit in hub.commits().items():
+        logger.info("%s is commit %s until the next launch.", reference, commit)
+
+
 def _pin_files(paths: Paths, flags: Any) -> None:
     model_files.install(paths.model_files)
     model_files.keep(flags)
@@ -376,8 +378,18 @@ def _why_no_reset(plan: LaunchPlan, launch: ResolvedLaunch, plugins: Sequence[Pr
     return next(filter(None, (plugin.why_no_reset() for plugin in plugins)), "") or why_no_reset(plan, launch.view)
 
 
-def _summary_of(plugins: Sequence[PreparationPlugin]) -> str | None:
-    return next(filter(None, (plugin.summary() for plugin in plugins)), None)
+def _measures_hold_timeout(kevlar: KevlarArgs, left_open: Collection[str]) -> bool:
+    # The launch of a multi-node server passes that default to its frontend as a flag.
+    is_default = not kevlar.worker_groups and kevlar.hold_timeout == SINGLE_GROUP_HOLD_TIMEOUT_S
+    return is_default or "hold_timeout" in left_open
+
+
+def _owns_model(plugins: Sequence[PreparationPlugin]) -> bool:
+    return not any(plugin.leaves_model_to_workers() for plugin in plugins)
+
+
+def _summary_of(plugins: Sequence[PreparationPlugin], default: str) -> str:
+    return next(filter(None, (plugin.summary() for plugin in plugins)), default)
 
 
 def _why_no_standby(
