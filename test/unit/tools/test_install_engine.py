@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import sysconfig
 import tomllib
 from pathlib import Path
 
@@ -103,6 +104,7 @@ def test_install_outside_a_virtual_environment_is_refused_with_advice(
 ) -> None:
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     monkeypatch.setattr(sys, "base_prefix", str(tmp_path))
+    monkeypatch.setattr(sysconfig, "get_path", lambda _name: str(tmp_path))  # newer Pythons derive it from the prefix
     with pytest.raises(host.CannotInstallError, match="python3 -m venv"):
         host.check("cpu", system=False)
     host.check("cpu", system=True)
