@@ -116,7 +116,8 @@ class HeldTextReader:
         return {REASONING: reasoning if kind == REASONING else "", CONTENT: content}
 
     def _rewritten(self, text: str) -> str:
-        for pattern, replacement in tool_parser(self.worker.facts.info["tool_call_parser"]).rewrites:
+        facts = self.worker.facts
+        for pattern, replacement in tool_parser(facts.info["tool_call_parser"], facts.is_before_1_0_2).rewrites:
             text = re.sub(pattern, replacement, text)
         return text
 

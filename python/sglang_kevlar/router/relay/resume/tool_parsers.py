@@ -6,7 +6,7 @@ route's result only if every value is exactly what the model wrote. ``test_tool_
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 
@@ -57,6 +57,8 @@ _CHANNEL_FIRST = (
     r"(?:<\|start\|>assistant)? to=(functions\.[\w.-]+)<\|channel\|>commentary json",
     "<|start|>assistant<|channel|>commentary to=\\1 <|constrain|>json",
 )
+#: The line breaks around a value may be CRLF. Those within the value belong to it.
+_CR_BESIDE_VALUE = (r"(?m)^(<parameter=[^>\n]*>)\r$|\r(?=\n</parameter>\r?$)", "\\1")
 _AS_PARSED = (
     *("gemma4", "granite_toolcall_parser", "k2_horizon", "lfm2", "minicpm5", "muse", "poolside_v1", "spark25"),
     *("qwen3_coder", "nanbeige", "step3p5", "step5"),  # one class
@@ -71,10 +73,12 @@ _PARSERS = dict.fromkeys(_AS_PARSED, ToolParser(Strings.AS_PARSED)) | {
     "minimax-m2": ToolParser(Strings.AS_WRITTEN),
     "minimax-m3": ToolParser(Strings.AS_WRITTEN, has_routes_nulls=False, ignored_keywords=("anyOf", "oneOf")),
     "qwen4": ToolParser(
-        Strings.AS_WRITTEN, "qwen3_coder", (("\r\n", "\n"),), has_routes_nulls=False, others=Others.JSON
+        Strings.AS_WRITTEN, "qwen3_coder", (_CR_BESIDE_VALUE,), has_routes_nulls=False, others=Others.JSON
     ),
 }
+_PARSERS_BEFORE_1_0_2 = _PARSERS | {"qwen4": replace(_PARSERS["qwen4"], rewrites=(("\r\n", "\n"),))}
 
 
-def tool_parser(name: str) -> ToolParser:
-    return _PARSERS.get(name, ToolParser())
+def tool_parser(name: str, is_before_1_0_2: bool = False) -> ToolParser:
+    """``is_before_1_0_2``: of the worker. Only `ToolParser.rewrites` depends on it."""
+    return (_PARSERS_BEFORE_1_0_2 if is_before_1_0_2 else _PARSERS).get(name, ToolParser())
