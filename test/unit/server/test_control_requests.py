@@ -104,7 +104,7 @@ class World:
             in_flight={},
             calls=(),
             args=SimpleNamespace(max_redirects=MAX_REDIRECTS),
-            judge=SimpleNamespace(incident=lambda *member: self.incidents[member]),
+            detector=SimpleNamespace(incident=lambda *member: self.incidents[member]),
             waiting=SimpleNamespace(queue=SimpleNamespace(timeout_s=HOLD_TIMEOUT_S), requeue=lambda rids: None),
         )
         self.sent: list[tuple[int, Any]] = []
