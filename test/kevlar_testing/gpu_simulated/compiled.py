@@ -20,6 +20,8 @@ _SOURCES = Path(__file__).parent / "device"
 def why_not() -> str | None:
     """What is missing to compile the simulated device, or None."""
     headers = Path(sysconfig.get_paths()["include"])
+    if torch.backends.cuda.is_built():
+        return 'this PyTorch has a device "cuda" already; the simulated one needs a build for CPUs'
     if importlib.util.find_spec("triton") is None:
         return "no Triton, which has the headers of CUDA"
     if shutil.which("g++") is None or not (headers / "Python.h").exists():
