@@ -1,0 +1,1 @@
+"""The default setup on one GPU, with a model of real size."""
