@@ -23,9 +23,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 import servers
-from gpu_defaults.scenarios import DEFAULTS, SCENARIOS, Bench, Row
+from gpu_defaults.scenarios import DEFAULTS, SCENARIOS, Bench
+from gpu_defaults.verdict import Row, problems_of
 from options import parse_with_quick
-from sglang_kevlar.verify.server.checks import MIN_TOLERANCE
 
 
 def make_model(folder: Path) -> None:
@@ -52,22 +52,6 @@ def measure(name: str, bench: Bench) -> Iterator[Row]:
     except (RuntimeError, OSError) as error:
         traceback.print_exc()
         yield {"scenario": name, "error": str(error).partition("\n")[0]}
-
-
-def problems_of(row: Row) -> list[str]:
-    if "scenario" in row:
-        return [f"{row['scenario']}: {row['error']}"]
-    if "server" in row:
-        return [f"{row['server']}: {alarm}" for alarm in row["alarms"]]
-    if "fault" not in row:
-        return []
-    found = {
-        f"{len(row['lost'])} responses were lost: {row['lost'][:1]}": row["lost"],
-        "no stream was resumed": not row["resumed"],
-        f"a token is {row['deviation']:.1f} nats from the best one": row["deviation"] > MIN_TOLERANCE,
-        f"{row['changed']} responses differ from failure-free ones": row["changed"],
-    }
-    return [f"{row['fault']}: {problem}" for problem, holds in found.items() if holds]
 
 
 def _percent(share: float | None) -> str:

@@ -20,13 +20,12 @@ import psutil
 
 import servers
 from gpu_defaults.loads import Fault, Timing, Workload, run_through, time_load
+from gpu_defaults.verdict import Row
 from sglang_kevlar.chaos.processes import Processes, send_command
 from sglang_kevlar.chaos.protocol import RaiseCommand
 from sglang_kevlar.runtime.processes.port_probe import open_url
 from sglang_kevlar.verify.launch import START_TIMEOUT
 from sglang_kevlar.verify.systems import wait_until
-
-Row = dict[str, Any]
 
 #: what is timed beside SGLang: the load, the field of `Timing`, and the rounds
 OVERHEADS = {
