@@ -21,7 +21,7 @@ READ_TIMEOUT_S = 200.0
 #: A fault comes when every stream has so many tokens,
 TOKENS_BEFORE_FAULT = 20
 #: and when its KV is replicated, or this much later.
-MAX_REPLICATION_WAIT_S = 6.0
+MAX_REPLICATION_WAIT_S = 10.0
 FULL_COVERAGE = 0.99
 #: so many responses are scored after a fault
 SCORED_RESPONSES = 3

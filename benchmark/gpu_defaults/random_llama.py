@@ -29,6 +29,7 @@ CONFIG = {
     "dtype": "bfloat16",
     "bos_token_id": 0,
     "eos_token_id": 2,
+    "transformers_version": "5.0.0",
 }
 #: The shape and the gain of each matrix. Attention is sharp, so that wrong KV changes the output. Each layer adds
 #: little to the residual stream, so that rounding does not.

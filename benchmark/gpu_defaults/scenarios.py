@@ -207,7 +207,7 @@ def one_replica(bench: Bench) -> Iterator[Row]:
 
 def two_replicas(bench: Bench) -> Iterator[Row]:
     """A replica with 16 long contexts is killed. The survivor is idle, or has as many of its own."""
-    server = bench.start("two replicas", 310_000, "--shadow-memory", "32" if bench.on_gpu else "1", groups=2)
+    server = bench.start("two replicas", 310_000, "--shadow-memory", "24" if bench.on_gpu else "1", groups=2)
     kills = [(is_busy, replicates) for is_busy in (True, False) for replicates in (True, False)]
     for is_busy, replicates in kills:
         server.wait_ready()
