@@ -127,6 +127,9 @@ class InFlight(ABC):
         self.ignores_eos = False
         #: whether the last output has come; from then on the client may reuse the request's id
         self.ended = False
+        #: Whether an external worker has loaded its media from a URL or a path. The next one would load them again,
+        #: when the link may have expired or have other data. So the request leaves only a worker that is lost.
+        self.has_linked_media = False
         #: whether this is a health probe, which asks about one group and has no latency to measure
         self.is_probe = False
         #: when the client got its last token, or submitted the request (monotonic time)
@@ -235,7 +238,8 @@ class InFlight(ABC):
     def migrates_without_loss(self) -> bool:
         """Whether a migration keeps the request's progress. A drain lets other requests finish where they are."""
         # A request that cannot be resumed may report nothing before its end.
-        return not (self.entry.started and self.entry.non_resumable_reason is not None)
+        is_bound_to_group = self.entry.started and self.entry.non_resumable_reason is not None
+        return not (is_bound_to_group or self.has_linked_media)
 
     @property
     def resumes_reliably(self) -> bool:

@@ -19,6 +19,7 @@ from kevlar_testing.fakes.scripted_http import HANG_TIMEOUT_S
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.faults import Fault, FaultKind, Step
 from sglang_kevlar.core.prefix_index import BLOCK
+from sglang_kevlar.http_common.group_admin import GroupAdmin
 from sglang_kevlar.router.token_mode.resume import channel
 from sglang_kevlar.router.token_mode.resume.wire_ids import WireIds
 from sglang_kevlar.router.workers import monitor, table, tls
@@ -538,5 +539,25 @@ def test_the_marks_of_a_worker_that_runs_sglang_kevlar_become_the_requests_own(t
         marks = world.actor.journal.get("r").marks
         await world.until(client.ended.is_set)
         assert marks == {"corruption": "why"}
+
+    play(script, tmp_path)
+
+
+@pytest.mark.parametrize("is_linked", [True, False])
+def test_a_stream_with_a_url_stays_in_a_drain_and_is_marked_after_a_crash(tmp_path, monkeypatch, is_linked) -> None:
+    image = "https://images.example/a.png" if is_linked else "data:image/png;base64,AAAA"
+    asked = channel.asked
+    monkeypatch.setattr(channel, "asked", lambda *arguments: asked(*arguments) | {"image_data": [image]})
+
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
+        await world.serving(2)
+        client = world.ask("r", [1, 2, 3], group=0)
+        await world.until(lambda: len(client.tokens) >= 5)
+        servers[0].hangs = True
+        GroupAdmin(world.actor, world.events, None).drain(0, 0, "operator")
+        assert await world.actor.drainer.migrate_away(0) == is_linked
+        await servers[0].die()
+        await world.until(client.ended.is_set)
+        assert right(client) and world.approximate == is_linked
 
     play(script, tmp_path)

@@ -35,6 +35,7 @@ from sglang_kevlar.router.relay import direct_path
 from sglang_kevlar.router.relay.record import CarriedRecord
 from sglang_kevlar.router.relay.resume import sse
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.shared.media import UNCHECKED_MEDIA
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
@@ -280,6 +281,44 @@ async def test_a_drain_moves_a_stream_with_its_record_or_leaves_it_exact(refusal
         proceed.set()
         assert (await response.end()).body == b"".join(events)
     assert (resumes(first), resumes(second)) == (1 if refusal else 0, 1)
+
+
+LINKED = count_to(TOKENS) | {"image_data": "https://images.example/a.png?expires=1"}
+INLINE = count_to(TOKENS) | {"image_data": "/9j/4AAQ"}
+
+
+@pytest.mark.parametrize(("request_", "moves"), [(LINKED, False), (INLINE, True)], ids=["URL", "inline"])
+async def test_a_drain_leaves_a_stream_whose_media_would_be_downloaded_again(request_, moves):
+    proceed = asyncio.Event()
+    async with fleet(Pod(GENERATED, 20, proceed), Pod(GENERATED)) as (ours, (_, second)):
+        response = await ours.begin("/generate", request_).until(lambda got: len(got.events) == 20)
+        await ours.core.drain_group(0, 0)
+        assert await ours.relay._failover.drainer.migrate_away(0) == (0 if moves else 1)
+        proceed.set()
+        assert (await response.end()).body == b"".join(GENERATED)
+    assert resumes(second) == moves
+
+
+async def test_a_stream_with_a_url_stays_on_a_pod_that_restarts_its_replica():
+    proceed = asyncio.Event()
+    async with fleet(Pod(GENERATED, 20, proceed), Pod(GENERATED)) as (ours, (_, second)):
+        response = await ours.begin("/generate", LINKED).until(lambda got: len(got.events) == 20)
+        assert await ours.relay._failover.drainer.spare_unresumable(ours.workers[0].lifecycle, "it has no replica")
+        proceed.set()
+        assert (await response.end()).body == b"".join(GENERATED)
+    assert not resumes(second)
+
+
+@pytest.mark.parametrize(
+    ("request_", "successor", "is_marked"),
+    [(LINKED, Pod(GENERATED), False), (LINKED, counting(), True), (INLINE, counting(), False)],
+    ids=["same digest", "no digest", "inline"],
+)
+async def test_a_crash_marks_a_stream_whose_media_cannot_be_compared(request_, successor, is_marked):
+    async with fleet(Pod(GENERATED, 20), successor) as (ours, _):
+        response = await ours.ask("/generate", request_)
+    assert tokens_of(response) == [*range(1, TOKENS + 1)]
+    assert (UNCHECKED_MEDIA.encode() in response.body) == is_marked
 
 
 async def test_records_count_against_the_memory_limit_and_leave_half_of_it_to_transcripts(caplog):

@@ -40,7 +40,7 @@ NOT_CARRIED = {
     "it is about the current attempt, and the new frontend begins another one": """
         Entry: attempt started had_token is_progress_presumed
         SglangRequest: cause cached_tokens_on_group found_group_full begun_at recomputed_now worker_meta writer
-        SglangRequest: _resent ran_on max_unreported_tokens has_start_report
+        SglangRequest: _resent ran_on max_unreported_tokens has_start_report has_linked_media
         Call: begun
     """,
     "it is about the lost frontend's queues, clock or names of replicas, and only steers placement": """

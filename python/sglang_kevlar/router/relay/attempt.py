@@ -41,6 +41,7 @@ from sglang_kevlar.router.relay.resume.stream import (
 from sglang_kevlar.router.relay.resume.transcript import TranscriptLostError
 from sglang_kevlar.router.relay.worker_client import WorkerClient, runs_model
 from sglang_kevlar.router.relay.worker_events import ERROR_EVENT, FaultGate, fault_in_body
+from sglang_kevlar.router.shared.media import UNCHECKED_MEDIA
 from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.faults import FaultError, ResendError
 from sglang_kevlar.router.workers.http import ServerConnection, parsed
@@ -398,6 +399,8 @@ class RelayAttempt(ChannelTask):
                 # Only a record shows that an adapter of the same name has the same files on another worker.
                 if self._request.adapter is not None and self._entry.redirects:
                     self._context.failover.journal.add_mark(self._entry, "unknown_weights", UNKNOWN_ADAPTER)
+                if self._request.has_linked_media:
+                    self.mark_approximate(UNCHECKED_MEDIA)
                 await stream.resume(self._worker, self)
         self._finish()
 

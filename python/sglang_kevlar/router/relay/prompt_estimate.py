@@ -12,6 +12,7 @@ import msgspec
 from sglang_kevlar.core import attribution_line
 from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS
 from sglang_kevlar.core.prefix_index import block_hashes
+from sglang_kevlar.router.shared import media
 from sglang_kevlar.router.shared.output_limit import output_limit
 
 #: in the order in which they appear in a prompt
@@ -20,13 +21,6 @@ _PROMPT_FIELDS = ("system", "instructions", "tools", "messages", "prompt", "text
 _TEXT_FIELDS = frozenset(
     {"content", "text", "reasoning_content", "thinking", "summary", "tool_calls", "function", "arguments", "output"}
 )
-#: The fields of a request, message or part that have media, and those that may contain such a field.
-_MEDIA_FIELDS = frozenset(
-    {"image_data", "video_data", "audio_data", "images", "image_url", "video_url", "audio_url", "input_audio", "source"}
-)
-_CONTAINER_FIELDS = frozenset({"messages", "input", "content", "output"})
-#: deep enough for the parts of a tool result in a message
-_MAX_DEPTH = 7
 #: Hundredths of a token for each byte. Fitted to the tokenizers of SmolLM2 and Mistral on code, prose, JSON and logs.
 _WEIGHTS = {string.ascii_letters: 26, " \t": 2, string.digits: 135, string.punctuation + "\n": 60}
 _WEIGHT_OF_BYTE = bytes(next((_WEIGHTS[kind] for kind in _WEIGHTS if chr(byte) in kind), 30) for byte in range(256))
@@ -40,17 +34,20 @@ class PromptEstimate(NamedTuple):
     blocks: array[int]
     max_new_tokens: int
     has_media: bool = False
+    #: see `InFlight.has_linked_media`
+    has_linked_media: bool = False
 
 
 def estimate(request: Mapping[str, Any]) -> PromptEstimate:
     """``request`` is not validated, so any field may have any type."""
     prompts = [_as_text(value) if name == "tools" else value for name in _PROMPT_FIELDS if (value := request.get(name))]
     max_new_tokens = output_limit(request) or RESERVE_NEW_TOKENS
-    has_media = _has_media(request, _MAX_DEPTH)
+    items = [*media.media_in(request)]
+    has_links = any(map(media.is_link, items))
     if (ids := _token_ids(prompts)) is not None:
-        return PromptEstimate(len(ids), block_hashes(ids), max_new_tokens, has_media)
-    text = "\n".join(_texts(prompts, _MAX_DEPTH)).encode(errors="replace")
-    return PromptEstimate(_count_tokens(text), block_hashes(text), max_new_tokens, has_media)
+        return PromptEstimate(len(ids), block_hashes(ids), max_new_tokens, bool(items), has_links)
+    text = "\n".join(_texts(prompts, media.MAX_DEPTH)).encode(errors="replace")
+    return PromptEstimate(_count_tokens(text), block_hashes(text), max_new_tokens, bool(items), has_links)
 
 
 def _count_tokens(text: bytes) -> int:
@@ -84,20 +81,6 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
     elif isinstance(value, list) and depth and value and not isinstance(value[0], int):
         for each in value:
             yield from _texts(each, depth - 1)
-
-
-def _has_media(holder: Mapping[str, Any], depth: int) -> bool:
-    """``holder``: a request, a message or a part. This runs for each of them, so it calls little."""
-    for name, value in holder.items():
-        if name in _MEDIA_FIELDS and value:
-            return True
-        if name in _CONTAINER_FIELDS and depth and not isinstance(value, str):
-            for part in value if isinstance(value, list) else (value,):
-                if not isinstance(part, dict):
-                    break
-                if _has_media(part, depth - 1):
-                    return True
-    return False
 
 
 def ignores_eos(request: Mapping[str, Any]) -> bool:

@@ -61,6 +61,7 @@ class RelayedRequest(InFlight):
         self.rids: dict[str, None] = {}
         self.max_new_tokens = output_limit(job.http.fields)
         self.ignores_eos = ignores_eos(job.http.fields)
+        self.has_linked_media = prompt.has_linked_media
         self._adapter = adapter
         self.job = job
         self.prompt = prompt
@@ -118,7 +119,8 @@ class RelayedRequest(InFlight):
 
     @property
     def migrates_without_loss(self) -> bool:
-        if self.job.http.fields.get("previous_response_id"):  # only its worker has stored that response
+        needs_stored_response = self.job.http.fields.get("previous_response_id")  # which only its worker has
+        if needs_stored_response or self.has_linked_media:
             return False
         if self.response.has_started:
             return self.resumes_from_record or self.is_exact_without_record
@@ -131,6 +133,8 @@ class RelayedRequest(InFlight):
     @property
     def resumes_reliably(self) -> bool:
         stream, facts = self.stream, self.first_facts
+        if self.has_linked_media:
+            return False
         if stream is None or facts is None or stream.settings.exact_only or self.resumes_from_record:
             return self.migrates_without_loss
         return stream.is_recorded and stream.why_unprotected(facts) is None

@@ -32,11 +32,12 @@ from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.router.shared.errors import CannotResumeError
+from sglang_kevlar.router.shared.media import has_linked_media
 from sglang_kevlar.router.token_mode.resume import batches
 from sglang_kevlar.router.token_mode.resume.body import asked, explicit
 from sglang_kevlar.router.token_mode.resume.continuation import Segment, next_segment, within_limit
 from sglang_kevlar.router.token_mode.resume.events import BadEventError, Event, EventReader, Failed, Meta
-from sglang_kevlar.router.token_mode.resume.messages import ApproximateOutput, WorkerFieldsOutput
+from sglang_kevlar.router.token_mode.resume.messages import ApproximateOutput, LinkedMediaOutput, WorkerFieldsOutput
 from sglang_kevlar.router.token_mode.resume.model import Model
 from sglang_kevlar.router.token_mode.resume.response import DivergedError, Row, WorkerResponse
 from sglang_kevlar.router.token_mode.resume.wire_ids import WireIds
@@ -192,6 +193,8 @@ class ExternalWorkerChannel(WorkerChannel):
     ) -> None:
         rid = message.rid
         self.paths[rid] = client.path
+        if has_linked_media(body):
+            self.put(LinkedMediaOutput(rid))
         try:
             if isinstance(message, TokenizedGenerateReqInput):
                 await self._generate(message, body, client)

@@ -18,6 +18,7 @@ from sglang_kevlar.core.request_fields import GRAMMARS, Effect
 from sglang_kevlar.router.shared import penalties
 from sglang_kevlar.router.shared.carry_over import History, all_reasons, carry_over
 from sglang_kevlar.router.shared.errors import CannotResumeError
+from sglang_kevlar.router.shared.media import UNCHECKED_MEDIA, has_linked_media
 from sglang_kevlar.router.token_mode.resume import grammar, reasoning
 from sglang_kevlar.router.token_mode.resume.body import sampling, with_media_placeholders
 from sglang_kevlar.router.token_mode.resume.model import Model
@@ -61,6 +62,8 @@ def next_segment(
     the request must not be replayed from its start.
     """
     segment = _next_segment(message, asked, tokens, model, server, no_replay_reason)
+    if tokens and has_linked_media(asked):
+        segment = replace(segment, approximate=all_reasons(segment.approximate, UNCHECKED_MEDIA))
     given = segment.body["sampling_params"]
     if _IGNORE_STOP not in given or not server.is_before_1_0_2:
         return segment

@@ -19,6 +19,13 @@ class ApproximateOutput:
 
 
 @dataclass(frozen=True)
+class LinkedMediaOutput:
+    """The worker loads the media of request ``rid`` itself (`InFlight.has_linked_media`)."""
+
+    rid: str
+
+
+@dataclass(frozen=True)
 class WorkerFieldsOutput:
     """The next outputs of request ``rid`` have these fields of the worker's ``meta_info`` (`worker_meta`)."""
 
