@@ -8,6 +8,7 @@ without copying them: the synchronous part runs in a thread, the rest on the loo
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import copy
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -106,6 +107,11 @@ async def _handle_request(original: Method, serving: Any, request: Any, raw_requ
         except Exception as error:  # SGLang turns it into an error response
             serving = copy.copy(serving)
             serving._convert_to_internal_request = _raises_once(error)
+    else:  # SGLang's thread would lack the request's context variables, which chat templates read
+        context = contextvars.copy_context()
+        convert = serving._convert_to_internal_request
+        serving = copy.copy(serving)
+        serving._convert_to_internal_request = lambda *args: context.copy().run(convert, *args)
     return await original(serving, request, raw_request)
 
 

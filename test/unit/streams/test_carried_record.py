@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import json
 import random
@@ -31,6 +32,7 @@ from sglang_kevlar.pod_protocol.carried_record import (
     RESUME_HEADER,
     VOID_LINE,
 )
+from sglang_kevlar.server import endpoint_threads
 from sglang_kevlar.server.app_limits import BodyLimit
 from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.streams.carried import lines
@@ -162,6 +164,26 @@ def test_router_may_change_the_unbound_fields_and_the_client_keeps_its_id(pod: S
     resumed = cut.continued(pod.url, body={**CHAT[1], "max_tokens": TOKENS - 1, "routed_dp_rank": 0})
     assert resumed.said()[0].endswith(f" w{TOKENS - 2}")
     assert set(re.findall(rb'"id": ?"(.*?)"', resumed.events)) == {b"mine"}
+
+
+@pytest.mark.parametrize("name", ["chat", "messages", "responses", "long", "logged"])
+def test_template_that_prints_the_time_renders_the_same_prompt_later(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """Long and logged requests are rendered in threads."""
+    tokenizer = pod.manager.tokenizer
+    monkeypatch.setattr(tokenizer, "chat_template", "{{ strftime_now('%c %f') }}" + tokenizer.chat_template)
+    if name == "long":
+        monkeypatch.setattr(endpoint_threads, "LONG_TEXT_CHARS", 1)
+    if name == "logged":
+        logger = copy.copy(pod.manager.request_logger)
+        logger.configure(log_requests=True, log_requests_level=2)
+        monkeypatch.setattr(pod.manager, "request_logger", logger)
+    whole = CarriedStream(*REQUESTS.get(name, CHAT)).continued(pod.url)
+    assert whole.cuts()[5].continued(pod.url).said() == whole.said()
+    CarriedStream(*REQUESTS.get(name, CHAT)).continued(pod.url)
+    first, resumed, later = (request.input_ids for request in pod.requests)
+    assert first == resumed != later
 
 
 def test_other_streams_get_tokens_during_a_long_replay(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,8 +1,12 @@
-"""Records the random ids and the times that SGLang's endpoints put into events, and repeats them in a restore."""
+"""Records the random ids and the times that SGLang's endpoints put into events, and repeats them in a restore.
+
+A chat template that prints the date gets the time of the request's arrival, so that every server renders one prompt.
+"""
 
 from __future__ import annotations
 
 import contextvars
+import datetime
 import functools
 import time
 import uuid
@@ -23,6 +27,9 @@ class Draws:
         for value in recorded:
             self._recorded[type(value)].append(value)
         self._record = record
+        #: What chat templates get as the present; None leaves them the clock. It is no draw, because an earlier release
+        #: would take it for the next value of an event.
+        self.local_time: datetime.datetime | None = None
 
     def draw(self, new: ValueT) -> ValueT:
         """The value to use in place of ``new``."""
@@ -51,6 +58,15 @@ def _uuid4() -> uuid.UUID:
     return uuid.uuid4() if draws is None else uuid.UUID(draws.draw(uuid.uuid4().hex))
 
 
+class _RequestDatetime(datetime.datetime):
+    @classmethod
+    def now(cls, tz: datetime.tzinfo | None = None) -> Any:
+        draws = current.get()
+        if draws is None or draws.local_time is None or tz is not None:
+            return datetime.datetime.now(tz)
+        return draws.local_time
+
+
 @functools.cache
 def install() -> None:
     """Replace the sources of these values in SGLang's modules. A source that is missed only makes a restore differ,
@@ -59,6 +75,7 @@ def install() -> None:
     from sglang.srt.entrypoints.anthropic import serving as anthropic_serving
     from sglang.srt.entrypoints.ollama.serving import OllamaServing
     from sglang.srt.entrypoints.openai import protocol, serving_chat, serving_completions, serving_responses
+    from transformers.utils import chat_template_utils
 
     for module in (protocol, serving_chat, serving_completions, serving_responses):
         module.time = SimpleNamespace(**{**vars(time), "time": _recording(time.time)})
@@ -67,3 +84,5 @@ def install() -> None:
     for module in (harmony_utils, serving_responses):
         module.random_uuid = _recording(module.random_uuid)
     OllamaServing._get_timestamp = _recording(OllamaServing._get_timestamp)
+    harmony_utils.datetime = SimpleNamespace(**{**vars(datetime), "datetime": _RequestDatetime})
+    vars(chat_template_utils)["datetime"] = _RequestDatetime  # for ``strftime_now``

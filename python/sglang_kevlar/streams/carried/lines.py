@@ -13,6 +13,7 @@ import io
 import time
 from binascii import b2a_base64
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any, TypeAlias
 
 import msgspec
@@ -98,6 +99,8 @@ class Binding(msgspec.Struct, tag="binding"):
     digest: bytes
     #: tells the records of equal requests apart
     record_id: str
+    #: when the request arrived, without a time zone (`Draws.local_time`); None in a record of an earlier release
+    local_time: datetime | None = None
 
 
 class Stamp(msgspec.Struct, tag="stamp"):

@@ -6,6 +6,7 @@ import logging
 import secrets
 import zlib
 from collections.abc import Callable, Sequence
+from datetime import datetime
 
 from starlette.exceptions import HTTPException
 from starlette.routing import BaseRoute, Match
@@ -161,7 +162,7 @@ class _Request:
         digest = request_digest(path, scope.get("query_string", b""), b"".join(self._pieces))
         self._pieces.clear()
         if self.binding is None:
-            self.on_new_binding(Binding(digest, secrets.token_hex(8)))
+            self.on_new_binding(Binding(digest, secrets.token_hex(8), datetime.now()))
         elif self.binding.digest != digest:
             scope[SCOPE_KEY].fail(refusal("it belongs to another request"))
             raise HTTPException(REFUSED_STATUS)

@@ -101,6 +101,8 @@ class CarriedProgress(Progress):
         #: whether the router has got `VOID_LINE`
         self._is_void = False
         self.draws = Draws(self._history.draws, self._unsent.append)
+        if self._history.binding is not None:
+            self.draws.local_time = self._history.binding.local_time
         #: whether this server may resume the requests, as far as is known before the restore
         self.is_admitted = history is None
         #: how much of the events that the client has the endpoint has yet to write again
@@ -109,6 +111,7 @@ class CarriedProgress(Progress):
     def bind(self, binding: Binding) -> None:
         """Call for a new record, before its first line."""
         self._unsent.append(binding)
+        self.draws.local_time = binding.local_time
 
     def close(self) -> None:
         """The endpoint has ended. This also breaks the reference cycles that would retain the requests."""
