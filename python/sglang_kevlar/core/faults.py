@@ -71,6 +71,8 @@ class Fault:
     max_new_tokens: int = 0
     #: of an `ABORT`: whether the client's API returns it with token ids, from which the client can continue
     is_returnable: bool = False
+    #: of a `NOT_RESUMED`: whether the cause lies in the worker, such as its cluster key or its chat template
+    groups_differ: bool = False
 
 
 ABORT = Fault(FaultKind.ABORT, 503, "the worker aborted it")

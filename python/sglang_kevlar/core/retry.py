@@ -69,8 +69,7 @@ class Retries:
         if fault.kind is FaultKind.TOO_LONG:
             return self._on_too_long(request, attempt.group, fault)
         if fault.kind is FaultKind.NOT_RESUMED:
-            groups_differ = request.adapter is not None  # in its files, during a rollout
-            return Step.END if dispatcher.try_elsewhere(request, groups_differ=groups_differ) else Step.PASS_ON
+            return self._on_not_resumed(request, fault)
         if _is_refused_handover(request, fault) and dispatcher.try_elsewhere(request):
             return Step.END
         has_followed_update = self.aborts.follow_update(request)
@@ -98,6 +97,10 @@ class Retries:
             return decision.step
         dispatcher.pump()
         return Step.END
+
+    def _on_not_resumed(self, request: InFlight, fault: Fault) -> Step:
+        groups_differ = fault.groups_differ or request.adapter is not None  # in its files, during a rollout
+        return Step.END if self.dispatcher.try_elsewhere(request, groups_differ=groups_differ) else Step.PASS_ON
 
     def _migrate(self, request: InFlight, fault: Fault, group: int | None) -> None:
         if fault.blames_worker or fault.kind is FaultKind.INTERNAL_ERROR:
@@ -157,13 +160,8 @@ class Retries:
         others = self.other_groups(request, group) if may_migrate else []
         if fault.kind is FaultKind.ABORT:
             others = self.aborts.targets(fault, others)
-        elif fault.kind is FaultKind.QUEUE_FULL and not request.delivered_tokens:
-            loads = self.groups.router.groups
-            others = [
-                other
-                for other in others
-                if dispatcher.waiting.reservations.spares_streams(loads[other], request.priority)
-            ]
+        elif fault.kind is FaultKind.QUEUE_FULL:
+            others = [other for other in others if self._may_queue_on(request, other)]
         return Situation(
             group,
             others,
@@ -174,6 +172,11 @@ class Retries:
             waits_for_capacity=bool(has_run or entry.moves or entry.was_held or fault.is_outage),
             was_running=may_migrate and entry.had_token and not entry.is_progress_presumed,
         )
+
+    def _may_queue_on(self, request: InFlight, group: int) -> bool:
+        if request.delivered_tokens:  # a group that cannot resume the stream would send it back at once
+            return self.groups.channel(group).lifecycle not in request.refused_by
+        return self.dispatcher.waiting.reservations.spares_streams(self.groups.router.groups[group], request.priority)
 
     def _retry(self, request: InFlight, tokens: array[int], reason: Reason) -> bool:
         if request.is_probe or not self.dispatcher.journal.is_migratable(request.entry):

@@ -21,9 +21,15 @@ from typing import NamedTuple
 VERSION = "1"
 OFFER_FIELD = "kevlar_record_version"
 RECORD_HEADER = b"x-kevlar-record"
-#: In a request, a `ResumePoint`. In a response, it marks a refusal to resume, with one of the next two values.
+#: In a request, a `ResumePoint`. In a response, it marks a refusal to resume, with one of the next values.
 RESUME_HEADER = b"x-kevlar-resume"
+#: The server cannot judge the record, and another one may. A router takes any value that it does not know for this.
 REFUSED = b"refused"
+#: the server renders other tokens than the stream began with
+OTHER_PROMPT = b"prompt"
+#: It renders the same tokens, with other features of the media. That proves other media only if the request has links
+#: to them: servers may preprocess the same bytes differently.
+OTHER_MEDIA = b"media"
 #: the server must not continue the stream by any other method either
 OTHER_WEIGHTS = b"weights"
 REFUSED_STATUS = 409

@@ -9,7 +9,7 @@ import tracemalloc
 import zlib
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
@@ -29,6 +29,7 @@ from kevlar_testing.fakes.relay_world import (
     worker,
 )
 from kevlar_testing.fakes.scripted_http import CHUNKED, ReceivedRequest, ScriptedHttpServer, Write, chunk
+from sglang_kevlar.core.eligibility import MAX_REFUSALS
 from sglang_kevlar.pod_protocol import carried_record
 from sglang_kevlar.pod_protocol.carried_record import COUNTS_LINE_START, KEEP_ALIVE_LINE, VOID_LINE, ResumePoint
 from sglang_kevlar.router.relay import direct_path
@@ -36,6 +37,7 @@ from sglang_kevlar.router.relay.record import CarriedRecord
 from sglang_kevlar.router.relay.resume import sse
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.shared.media import UNCHECKED_MEDIA
+from sglang_kevlar.router.workers import worker_channel
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
@@ -319,6 +321,86 @@ async def test_a_crash_marks_a_stream_whose_media_cannot_be_compared(request_, s
         response = await ours.ask("/generate", request_)
     assert tokens_of(response) == [*range(1, TOKENS + 1)]
     assert (UNCHECKED_MEDIA.encode() in response.body) == is_marked
+
+
+NEW_TEMPLATE = Pod(GENERATED, refusal=409, refusal_cause=carried_record.OTHER_PROMPT)
+NEW_PICTURE = Pod(GENERATED, refusal=409, refusal_cause=carried_record.OTHER_MEDIA)
+NEW_KEY = Pod(GENERATED, refusal=409)
+
+
+@pytest.mark.parametrize(
+    ("request_", "others", "said"),
+    [
+        (LINKED, [NEW_PICTURE, NEW_PICTURE], "other media"),
+        (LINKED, [NEW_PICTURE, NEW_KEY], "other media"),
+        (count_to(TOKENS), [NEW_TEMPLATE] * 4, "another prompt"),
+    ],
+    ids=["changed picture", "then a pod that cannot judge", "changed template"],
+)
+async def test_a_stream_ends_with_an_error_after_a_proven_difference(request_, others, said):
+    async with fleet(*in_turn(Pod(GENERATED, 20), *others)) as (ours, workers):
+        response = await ours.ask("/generate", request_)
+    assert tokens_of(response) == [*range(1, 21)] and said in error_of(response)["message"]
+    assert sum(map(resumes, workers)) == min(len(others), MAX_REFUSALS)
+
+
+async def test_an_unmodified_worker_does_not_resume_after_a_proven_difference():
+    proceed = asyncio.Event()
+
+    class WaitsAndRefuses(Pod):
+        async def __call__(self, asked: ReceivedRequest, write: Write) -> None:
+            if RESUME in asked.headers:
+                await proceed.wait()
+            await NEW_PICTURE(asked, write)
+
+    async with fleet(Pod(GENERATED, 20), WaitsAndRefuses([])) as (ours, (_, second)), worker(counting()) as late:
+        response = ours.begin("/generate", LINKED)
+        await eventually(lambda: resumes(second))
+        await ours.ask("/workers", {"url": late.url})
+        await eventually(lambda: any(channel.http.url == late.url for channel in ours.relay.serving()))
+        proceed.set()
+        assert "other media" in error_of(await response.end())["message"]
+
+
+async def test_a_stream_passes_a_pod_with_another_template_and_resumes_on_an_equal_one():
+    async with fleet(*in_turn(Pod(GENERATED, 20), NEW_TEMPLATE, Pod(GENERATED))) as (ours, _):
+        assert (await ours.ask("/generate", count_to(TOKENS))).body == b"".join(GENERATED)
+
+
+async def test_a_stream_waits_at_a_full_pod_and_does_not_return_to_one_that_has_refused_it(monkeypatch):
+    monkeypatch.setattr(worker_channel, "QUEUE_FULL_INTERVAL_S", 0.01)
+    asked_pods: list[str] = []
+
+    class RefusesOrIsFull(Pod):
+        async def __call__(self, asked: ReceivedRequest, write: Write) -> None:
+            if RESUME not in asked.headers:
+                return await Pod(GENERATED)(asked, write)
+            asked_pods.append(asked.headers["host"])
+            if asked_pods[-1] == asked_pods[0]:
+                return await NEW_TEMPLATE(asked, write)
+            await (respond_with(503) if len(asked_pods) < 5 else Pod(GENERATED))(asked, write)
+
+    async with fleet(Pod(GENERATED, 20), RefusesOrIsFull([]), RefusesOrIsFull([])) as (ours, _):
+        assert (await ours.ask("/generate", count_to(TOKENS))).body == b"".join(GENERATED)
+    assert asked_pods.count(asked_pods[0]) == 1
+
+
+async def test_other_features_of_inline_media_prove_no_difference():
+    async with fleet(Pod(GENERATED, 20), NEW_PICTURE) as (ours, _):
+        assert tokens_of(await ours.ask("/generate", INLINE)) == [*range(1, TOKENS + 1)]
+
+
+@pytest.mark.parametrize("origin_refuses", [False, True])
+async def test_a_drain_towards_another_template_does_not_end_the_stream(origin_refuses):
+    proceed = asyncio.Event()
+    origin = replace(NEW_TEMPLATE, refusal=409 * origin_refuses, stops_at=20, proceed=proceed)
+    async with fleet(origin, NEW_TEMPLATE) as (ours, (first, _)):
+        response = await ours.begin("/generate", count_to(TOKENS)).until(lambda got: len(got.events) == 20)
+        await ours.core.drain_group(0, 0)
+        await eventually(lambda: resumes(first))
+        proceed.set()
+        assert tokens_of(await response.end()) == [*range(1, TOKENS + 1)]
+    assert (b"another prompt" in response.body) == origin_refuses
 
 
 async def test_records_count_against_the_memory_limit_and_leave_half_of_it_to_transcripts(caplog):

@@ -10,7 +10,9 @@ import re
 import socket
 import time
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -26,6 +28,8 @@ from sglang_kevlar.pod_protocol.carried_record import (
     COUNTS_LINE_START,
     KEEP_ALIVE_LINE,
     MAX_RECORD_BYTES,
+    OTHER_MEDIA,
+    OTHER_PROMPT,
     OTHER_WEIGHTS,
     RECORD_HEADER,
     REFUSED,
@@ -35,7 +39,8 @@ from sglang_kevlar.pod_protocol.carried_record import (
 from sglang_kevlar.server import endpoint_threads
 from sglang_kevlar.server.app_limits import BodyLimit
 from sglang_kevlar.server.fast_path import FastPathWriter
-from sglang_kevlar.streams.carried import lines
+from sglang_kevlar.streams.carried import lines, middleware
+from sglang_kevlar.streams.carried import record as carried
 from sglang_kevlar.streams.carried.lines import BadRecordError, Lines, request_digest
 from sglang_kevlar.streams.carried.record import CarriedProgress
 
@@ -277,6 +282,32 @@ def test_server_that_renders_another_prompt_refuses(pod: ScriptedPod, monkeypatc
     cut = cut_of(pod)
     monkeypatch.setattr(pod.manager.tokenizer, "chat_template", "Be brief. " + pod.manager.tokenizer.chat_template)
     assert "another prompt" in cut.refusal(pod.url)
+    assert cause_of_refusal(pod, cut) == OTHER_PROMPT
+
+
+def cause_of_refusal(pod: ScriptedPod, cut: CarriedStream) -> bytes:
+    return cut.post(pod.url).headers[RESUME_HEADER.decode()].encode()
+
+
+@pytest.mark.parametrize("local_time", [None, datetime(2000, 1, 1)], ids=["earlier release", "earlier day"])
+def test_other_prompt_is_no_proof_if_a_date_may_be_its_cause(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch, local_time: datetime | None
+) -> None:
+    monkeypatch.setattr(middleware, "datetime", SimpleNamespace(now=lambda: local_time))
+    cut = cut_of(pod)
+    monkeypatch.setattr(pod.manager.tokenizer, "chat_template", "Be brief. " + pod.manager.tokenizer.chat_template)
+    assert cause_of_refusal(pod, cut) == REFUSED
+
+
+@pytest.mark.parametrize("has_random_identities", [False, True])
+def test_refusal_tells_other_media_from_media_without_a_digest(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch, has_random_identities: bool
+) -> None:
+    monkeypatch.setenv("SGLANG_MM_SKIP_COMPUTE_HASH", str(int(has_random_identities)))
+    cut = cut_of(pod)
+    digests = carried._prompt_digests
+    monkeypatch.setattr(carried, "_prompt_digests", lambda request: (b"another picture", digests(request)[1]))
+    assert cause_of_refusal(pod, cut) == (REFUSED if has_random_identities else OTHER_MEDIA)
 
 
 @pytest.mark.parametrize("name", ["chat", "responses"])

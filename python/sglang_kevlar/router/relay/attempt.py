@@ -33,6 +33,7 @@ from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.resume import routes
 from sglang_kevlar.router.relay.resume.stream import (
     CannotResumeError,
+    OtherPromptError,
     OtherWeightsError,
     RelayedStream,
     ResumeSettings,
@@ -414,10 +415,16 @@ class RelayAttempt(ChannelTask):
             rest = self._worker.forward_with_record(stream.first_body, record, lambda: request.events - earlier_events)
             try:
                 async with rest as connection:
+                    request.proven_difference = ""
                     await self._forward_stream(connection, stream, None)
                 return True
+            except OtherPromptError as why:
+                request.proven_difference = str(why)
             except WorkerRefusedError as why:
                 await self._on_record_refused(str(why))
+        if request.proven_difference:
+            await self._on_proven_difference(request.proven_difference)
+        request.refused_by -= {self._channel.lifecycle}  # it has refused only the record
         record.drop()  # it will lack the events of any other method
         return False
 
@@ -430,6 +437,17 @@ class RelayAttempt(ChannelTask):
         may_return = origin is not None and origin.is_ready and not origin.is_stalled
         if may_return and request.resumes_from_record and not request.is_exact_without_record:
             await self._channel.recover(self.rid, faults.not_resumed(why))
+
+    async def _on_proven_difference(self, why: str) -> None:
+        """Try other workers, and then the one that the stream has left. Raises OtherPromptError if none takes it."""
+        request, origin = self._request, self._request.origin
+        logger.warning("Request %s does not resume on %s: %s", self._entry.rid, self._channel.http.url, why)
+        await self._channel.recover(self.rid, faults.not_resumed(why, groups_differ=True))
+        # A planned move must not end a stream. Even its origin refuses one whose template renders at random.
+        has_left_by_choice = origin is not None and origin.is_ready and not request.has_linked_media
+        if not has_left_by_choice:
+            raise OtherPromptError(why)
+        self.mark_approximate(why)
 
     @property
     def redirects(self) -> int:

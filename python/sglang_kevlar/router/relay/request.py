@@ -71,6 +71,8 @@ class RelayedRequest(InFlight):
         self.stream: RelayedStream | None = None
         #: None unless the worker that began the response was asked for a record
         self.record: CarriedRecord | None = None
+        #: What a worker has found in the record since one last resumed from it. No other method may resume it then.
+        self.proven_difference = ""
         #: of the worker that began the response
         self.first_facts: ServerFacts | None = None
         #: the groups that were sent the request

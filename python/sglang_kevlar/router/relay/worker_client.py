@@ -13,14 +13,14 @@ import msgspec
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.marks import Marks
 from sglang_kevlar.http_common import response_marks
-from sglang_kevlar.pod_protocol.carried_record import OTHER_WEIGHTS, RESUME_HEADER
+from sglang_kevlar.pod_protocol.carried_record import OTHER_MEDIA, OTHER_PROMPT, OTHER_WEIGHTS, RESUME_HEADER
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
 from sglang_kevlar.router.relay.record import ASK_HEADER, CarriedRecord
 from sglang_kevlar.router.relay.resume import routes
-from sglang_kevlar.router.relay.resume.stream import OtherWeightsError, WorkerRefusedError
+from sglang_kevlar.router.relay.resume.stream import OtherPromptError, OtherWeightsError, WorkerRefusedError
 from sglang_kevlar.router.relay.worker_events import FaultGate, WholeEvents
 from sglang_kevlar.router.shared.output_limit import lower_output_limit
 from sglang_kevlar.router.workers import faults
@@ -183,20 +183,30 @@ class WorkerClient:
     ) -> AsyncIterator[ServerConnection]:
         """Send the client's request again, and yield the connection with the rest of the stream that has ``record``.
 
-        Raises WorkerRefusedError or OtherWeightsError before the block, and what `_exchange` and `check_status` raise.
+        Raises WorkerRefusedError, OtherPromptError or OtherWeightsError before the block, and what `_exchange` and
+        `check_status` raise.
         """
         http, (resume_headers, lines) = self._http, record.resume_request()
         headers = http.header_lines(self._channel.http.key is not None) + resume_headers
         exchange = self._exchange(http.method, http.path, http.target, headers, body, True, outputs, lines)
         async with exchange as (status, connection):
-            if (RESUME_HEADER, OTHER_WEIGHTS) in connection.headers:
-                raise OtherWeightsError(f"{self._channel.http.url} has other weights for it")
+            self._check_refusal_cause(dict(connection.headers).get(RESUME_HEADER))
             if status == 500:  # the record may be the cause, and other methods need none
                 raise WorkerRefusedError(status, message_of(parsed(await connection.read()), status))
             await self._expect_stream(http.path, status, connection)
             if self._channel.expects_label(self._rid):  # replayed events have the first worker's label
                 await self._check_polled_label(connection)
             yield connection
+
+    def _check_refusal_cause(self, cause: bytes | None) -> None:
+        """Raises if the worker has proven a difference."""
+        url = self._channel.http.url
+        if cause == OTHER_WEIGHTS:
+            raise OtherWeightsError(f"{url} has other weights for it")
+        if cause == OTHER_PROMPT:
+            raise OtherPromptError(f"{url} renders another prompt than it began with, from another template or media")
+        if cause == OTHER_MEDIA and self._prompt.has_linked_media:
+            raise OtherPromptError(f"{url} has got other media from their URL or path than it began with")
 
     # ---- the requests of a resume --------------------------------------------------------------------------------
 

@@ -55,8 +55,8 @@ def malformed(message: str) -> Fault:
     return Fault(FaultKind.INTERNAL_ERROR, 500, message, blames_worker=True)
 
 
-def not_resumed(message: str) -> Fault:
-    return Fault(FaultKind.NOT_RESUMED, 502, message)
+def not_resumed(message: str, groups_differ: bool = False) -> Fault:
+    return Fault(FaultKind.NOT_RESUMED, 502, message, groups_differ=groups_differ)
 
 
 def _too_long(status: int, message: str) -> Fault:

@@ -90,6 +90,8 @@ class Origin(msgspec.Struct, tag="origin"):
     identity: WeightsIdentity
     #: the identity of its LoRA adapter, if it has one
     adapter: str | None = None
+    #: a digest of the prompt's tokens alone; None in a record of an earlier release
+    tokens: bytes | None = None
 
 
 class Binding(msgspec.Struct, tag="binding"):

@@ -76,7 +76,7 @@ class CarriedRecordMiddleware:
                 raise BadRecordError("it has another version, or the request has an Idempotency-Key")
             await self._resume(scope, _Request(scope, receive), send, headers[RESUME_HEADER])
         except BadRecordError as error:
-            await _refuse(refusal(str(error)), scope, receive, send)
+            await _refuse(refusal(str(error)), REFUSED, scope, receive, send)
         except RefusedError as refused:
             await own_refusal(refused.failure)(scope, receive, send)
 
@@ -236,13 +236,14 @@ class _Response:
         self._is_refused = True
         self._progress.close()
         if failure.kind in ("not_continuable", "weights"):
-            await _refuse(failure, self._scope, self._receive, self._send)
+            cause = OTHER_WEIGHTS if failure.kind == "weights" else self._progress.refusal_cause
+            await _refuse(failure, cause, self._scope, self._receive, self._send)
         else:
             await error_response(self._scope, failure)(self._scope, self._receive, self._send)
 
 
-async def _refuse(failure: Failure, scope: Scope, receive: Receive, send: Send) -> None:
+async def _refuse(failure: Failure, cause: bytes, scope: Scope, receive: Receive, send: Send) -> None:
     logger.warning("A stream on %s is not resumed: %s", scope["path"], failure.message)
     response = own_refusal(Failure(REFUSED_STATUS, failure.message, failure.kind))
-    response.raw_headers.append((RESUME_HEADER, OTHER_WEIGHTS if failure.kind == "weights" else REFUSED))
+    response.raw_headers.append((RESUME_HEADER, cause))
     await response(scope, receive, send)

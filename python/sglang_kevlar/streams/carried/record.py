@@ -6,10 +6,12 @@ import hashlib
 from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from datetime import date
 from operator import attrgetter
 from typing import Any, TypeAlias
 
 import msgspec
+from sglang.srt.environ import envs
 from sglang.srt.managers.io_struct import BatchStrOutput
 
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure, FailureKind
@@ -18,7 +20,14 @@ from sglang_kevlar.core.marks import Marks
 from sglang_kevlar.core.queue_rules import QUEUE_FULL
 from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.core.weights_name import AT_START
-from sglang_kevlar.pod_protocol.carried_record import COUNTS_LINE_START, REFUSED_STATUS, VOID_LINE
+from sglang_kevlar.pod_protocol.carried_record import (
+    COUNTS_LINE_START,
+    OTHER_MEDIA,
+    OTHER_PROMPT,
+    REFUSED,
+    REFUSED_STATUS,
+    VOID_LINE,
+)
 from sglang_kevlar.server import media
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
@@ -42,6 +51,7 @@ _NO_DIGEST = "id "
 
 #: The names of updates mean nothing on another server, and an update from tensors keeps the fingerprint.
 _UPDATED_WEIGHTS = "weights that were updated at run time cannot be compared between servers"
+_PROMPT_DIFFERENCES = {OTHER_PROMPT: "it renders another prompt", OTHER_MEDIA: "it has got other media"}
 
 
 def refusal(why: str, kind: FailureKind = "not_continuable") -> Failure:
@@ -105,6 +115,8 @@ class CarriedProgress(Progress):
             self.draws.local_time = self._history.binding.local_time
         #: whether this server may resume the requests, as far as is known before the restore
         self.is_admitted = history is None
+        #: the value of `RESUME_HEADER` in a refusal, unless the weights are the cause
+        self.refusal_cause = REFUSED
         #: how much of the events that the client has the endpoint has yet to write again
         self.unproven_bytes = event_bytes
 
@@ -195,7 +207,8 @@ class CarriedProgress(Progress):
         if part.origin is None:
             request = part.request
             weights = request.takeover_state().identity
-            part.origin = Origin(part.number, rid, _prompt_digest(request), weights, self._adapter_of(request))
+            prompt, tokens = _prompt_digests(request)
+            part.origin = Origin(part.number, rid, prompt, weights, self._adapter_of(request), tokens)
             self._unsent.append(part.origin)
 
     def _adapter_of(self, request: SglangRequest) -> str | None:
@@ -245,6 +258,9 @@ class CarriedProgress(Progress):
         failure = self._refusal_of_any_request(requests[0])
         if failure is None and any(map(self._has_other_adapter_files, self._numbered)):
             failure = refusal("it has other weights for the LoRA adapter", "weights")
+        if failure is None and (cause := next(filter(None, map(self._proven_difference, self._numbered)), None)):
+            self.refusal_cause = cause
+            failure = refusal(_PROMPT_DIFFERENCES[cause])
         if failure is None and (why := self.unrecordable or self._difference()):
             failure = refusal(why)
         self.is_admitted = failure is None
@@ -266,6 +282,18 @@ class CarriedProgress(Progress):
         are_known = all(each is not None and not each.startswith(_NO_DIGEST) for each in (first, own))
         return are_known and first != own
 
+    def _proven_difference(self, part: _Part) -> bytes | None:
+        """`OTHER_PROMPT` or `OTHER_MEDIA`; None if the prompt is the same, or may differ by chance."""
+        origin, began_at = part.origin, self.draws.local_time
+        if origin is None or origin.tokens is None or began_at is None:
+            return None
+        prompt, tokens = _prompt_digests(part.request)
+        if origin.tokens != tokens:
+            # A model's own code may read a clock that `draws` has not replaced.
+            return OTHER_PROMPT if began_at.date() == date.today() else None
+        has_random_identities = envs.SGLANG_MM_SKIP_COMPUTE_HASH.get()
+        return None if origin.prompt == prompt or has_random_identities else OTHER_MEDIA
+
     def _difference(self) -> str:
         """Why this server would not continue what the record has begun; empty if it would."""
         lifecycles = [channel.lifecycle for channel in self._failover.groups.channels.values()]
@@ -278,8 +306,8 @@ class CarriedProgress(Progress):
                 return "it has other weights"
             if part.origin.adapter != self._adapter_of(part.request):
                 return "its LoRA adapter is not known to be the same"
-            if part.origin.prompt != _prompt_digest(part.request):
-                return "it renders another prompt"
+            if part.origin.prompt != _prompt_digests(part.request)[0]:
+                return "its prompt is not known to be the same"
         return ""
 
     def read(self, message: Any) -> tuple[int, Any, TakeoverState]:
@@ -357,8 +385,12 @@ def _drop_later_tokens(output: dict[str, Any]) -> None:
                 fields[name] = value[:count]
 
 
-def _prompt_digest(request: SglangRequest) -> bytes:
-    tokens = request.message.input_ids or array("q")
-    if request.message.mm_inputs is not None:
-        tokens = media.with_identities(tokens, request.message.mm_inputs)
+def _prompt_digests(request: SglangRequest) -> tuple[bytes, bytes]:
+    """`Origin.prompt` and `Origin.tokens`."""
+    tokens, inputs = request.message.input_ids or array("q"), request.message.mm_inputs
+    of_tokens = _digest(tokens)
+    return of_tokens if inputs is None else _digest(media.with_identities(tokens, inputs)), of_tokens
+
+
+def _digest(tokens: array[int]) -> bytes:
     return hashlib.blake2b(tokens, digest_size=16).digest()

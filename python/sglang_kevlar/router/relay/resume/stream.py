@@ -28,6 +28,10 @@ class WorkerRefusedError(CannotResumeError):
         return self.status in (429, 503)
 
 
+class OtherPromptError(CannotResumeError):
+    """The worker has found in a record that the stream began with another prompt, or other media."""
+
+
 class OtherWeightsError(CannotResumeError):
     """The worker has found in a record that the stream began with other weights. No method may resume it there."""
 
