@@ -385,6 +385,20 @@ async def test_a_stream_waits_at_a_full_pod_and_does_not_return_to_one_that_has_
     assert asked_pods.count(asked_pods[0]) == 1
 
 
+@pytest.mark.parametrize(("path", "request_"), [(CHAT, GRAMMAR), ("/generate", LINKED)], ids=["chat", "URL"])
+async def test_a_stream_keeps_its_record_for_a_pod_that_has_its_key(path, request_):
+    events = EVENTS[path]
+    async with fleet(*in_turn(Pod(events, 20), NEW_KEY, NEW_KEY, Pod(events))) as (ours, _):
+        assert (await ours.ask(path, request_)).body == b"".join(events)
+
+
+async def test_a_stream_resumes_by_another_method_once_three_pods_could_not_judge_its_record():
+    async with fleet(Pod(GENERATED, 20), *[NEW_KEY] * 4) as (ours, workers):
+        response = await ours.ask("/generate", LINKED)
+    assert tokens_of(response) == [*range(1, TOKENS + 1)] and UNCHECKED_MEDIA.encode() in response.body
+    assert sum(map(resumes, workers)) == MAX_REFUSALS
+
+
 async def test_other_features_of_inline_media_prove_no_difference():
     async with fleet(Pod(GENERATED, 20), NEW_PICTURE) as (ours, _):
         assert tokens_of(await ours.ask("/generate", INLINE)) == [*range(1, TOKENS + 1)]

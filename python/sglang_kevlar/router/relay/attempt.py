@@ -429,14 +429,19 @@ class RelayAttempt(ChannelTask):
         return False
 
     async def _on_record_refused(self, why: str) -> None:
-        """A stream that has left a working worker for the sake of its record tries other workers, and then returns."""
+        """This worker cannot judge the record. Returns if the stream should resume here by another method."""
         request, origin = self._request, self._request.origin
         logger.warning(
             "Request %s cannot resume from its record on %s: %s", self._entry.rid, self._channel.http.url, why
         )
         may_return = origin is not None and origin.is_ready and not origin.is_stalled
-        if may_return and request.resumes_from_record and not request.is_exact_without_record:
-            await self._channel.recover(self.rid, faults.not_resumed(why))
+        needs_record = request.has_linked_media or not request.is_exact_without_record
+        # The next worker may have other files for the adapter, which would end a stream that this one can resume.
+        is_safe_to_leave = may_return or request.adapter is None
+        if needs_record and is_safe_to_leave and not request.proven_difference:
+            if origin is not None and not may_return:
+                request.refused_by |= {origin}  # another method is better than a wait there
+            await self._channel.recover(self.rid, faults.not_resumed(why, groups_differ=True))
 
     async def _on_proven_difference(self, why: str) -> None:
         """Try other workers, and then the one that the stream has left. Raises OtherPromptError if none takes it."""
