@@ -29,6 +29,11 @@ class ClientConnection:
         await self.keep_alive.send(message)
         self.last = message.get("body", b"")
 
+    def abort(self) -> None:
+        """Break the connection, unless it is unknown or may carry the next request. The endpoint sees a disconnect."""
+        if hasattr(self.cycle, "transport") and not self.cycle.response_complete:
+            self.cycle.transport.abort()
+
     @property
     def takes_pieces(self) -> bool:
         """Whether pieces of a response may be written past ``send``: each is a chunk of HTTP/1.1."""

@@ -23,6 +23,7 @@ from kevlar_testing.fakes.scripted_pod import KEY, ScriptedPod, scripted_pod
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import AT_START
+from sglang_kevlar.http_common.client_connection import ClientConnection
 from sglang_kevlar.http_common.keep_alive import filler_for
 from sglang_kevlar.pod_protocol.carried_record import (
     COUNTS_LINE_START,
@@ -394,7 +395,18 @@ def test_body_limit_applies_to_the_body_and_not_to_the_record(
     assert cut.post(pod.url, body={**cut.body, "rid": "r" * 300}).status_code == 413
 
 
+def test_second_resume_of_a_record_replaces_the_first(pod: ScriptedPod) -> None:
+    """A proxy has closed only the router's side of the first."""
+    cut = cut_of(pod)
+    with httpx.stream("POST", pod.url + cut.path, **cut.request(body={**cut.body, "max_tokens": 1500})) as first:
+        assert cut.continued(pod.url).said()[0].endswith(f" w{TOKENS - 1}")
+        with pytest.raises(httpx.TransportError):
+            first.read()
+
+
 def test_record_resumes_only_one_stream_at_a_time(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ClientConnection, "abort", lambda _: None)
+    monkeypatch.setattr(middleware, "REPLACE_TIMEOUT_S", 0.01)
     cut = cut_of(pod)
     with httpx.stream("POST", pod.url + cut.path, **cut.request(body={**cut.body, "max_tokens": 1500})):
         assert "running here already" in cut.refusal(pod.url)

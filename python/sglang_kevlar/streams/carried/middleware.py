@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import secrets
 import zlib
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import datetime
+from typing import NamedTuple
 
 from starlette.exceptions import HTTPException
 from starlette.routing import BaseRoute, Match
@@ -14,6 +17,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import Failure, RefusedError
+from sglang_kevlar.http_common import client_connection
 from sglang_kevlar.http_common.body_limit import BodyBudget, declared_length, next_piece
 from sglang_kevlar.http_common.error_formats import own_refusal
 from sglang_kevlar.http_common.error_formats import refusal as error_response
@@ -37,6 +41,14 @@ from sglang_kevlar.streams.resumable.middleware import KEY_HEADER
 
 logger = logging.getLogger(__name__)
 
+#: how long a resume waits for the end of the one that it replaces
+REPLACE_TIMEOUT_S = 2.0
+
+
+class _Resume(NamedTuple):
+    connection: client_connection.ClientConnection | None
+    has_ended: asyncio.Event
+
 
 class CarriedRecordMiddleware:
     """An ASGI middleware. It runs inside the key check and the limits on requests, and outside `BodyLimit`."""
@@ -57,8 +69,8 @@ class CarriedRecordMiddleware:
         self._routes = routes
         #: for the records that are being read
         self._budget = BodyBudget(MAX_RECORD_BYTES)
-        #: the ids of the records whose streams this frontend has resumed, and still runs
-        self._resumed: set[str] = set()
+        #: the streams that this frontend has resumed and still runs, by the ids of their records
+        self._resumed: dict[str, _Resume] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         draws.current.set(None)  # a connection's next request may inherit the context of the last one
@@ -92,14 +104,26 @@ class CarriedRecordMiddleware:
         history = await lines.read(await request.read_record(point.record_bytes, self._budget))
         binding = request.binding = history.binding
         assert binding is not None, "the first line has it"
-        # A resumed request goes ahead of new ones, which one record must not do for many copies of its request.
-        if binding.record_id in self._resumed:
-            raise BadRecordError("its stream is running here already")
-        self._resumed.add(binding.record_id)
+        await self._end_earlier_resume(binding.record_id)
+        resume = self._resumed[binding.record_id] = _Resume(scope.get(client_connection.SCOPE_KEY), asyncio.Event())
         try:
             await self._serve(scope, request, send, lines, history, point)
         finally:
-            self._resumed.remove(binding.record_id)
+            del self._resumed[binding.record_id]
+            resume.has_ended.set()
+
+    async def _end_earlier_resume(self, record_id: str) -> None:
+        """A resumed request goes ahead of new ones, which one record must not do for many copies of its request.
+
+        The earlier copy ends, because a proxy may have closed only the router's side of it. Raises BadRecordError.
+        """
+        earlier = self._resumed.get(record_id)
+        if earlier is not None and earlier.connection is not None:
+            earlier.connection.abort()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(earlier.has_ended.wait(), REPLACE_TIMEOUT_S)
+        if record_id in self._resumed:
+            raise BadRecordError("its stream is running here already")
 
     async def _serve(
         self, scope: Scope, request: _Request, send: Send, lines: Lines, history: History | None, point: ResumePoint
