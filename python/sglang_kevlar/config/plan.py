@@ -158,6 +158,8 @@ class LaunchPlan(msgspec.Struct, frozen=True, kw_only=True):
     worker_settings: dict[str, object] = {}
     #: Whether the operator set limits on the router that its workers may not have.
     has_own_limits: bool = False
+    #: whether a router was given a setting that it would otherwise adopt from its workers, besides paths of the model
+    has_own_settings: bool = False
     #: The scheduler's init info, as reported by the first external worker. None if a worker group supplies it.
     init_info: dict[str, int | str] | None = None
     #: The fields of `kv.replication.host_memory.HostBudget`, which sizes the stores. Empty if there is no store.

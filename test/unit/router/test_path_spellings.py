@@ -84,7 +84,11 @@ async def test_no_spelling_of_a_path_gets_past_either_key(mode):
         with serving(StubManager(), ResumableStreams(1, 1 << 20)) as app:
             if mode == "token":
                 plan = SimpleNamespace(
-                    kevlar=ours.relay._args, unread=Unparsed(), worker_settings={}, has_own_limits=False
+                    kevlar=ours.relay._args,
+                    unread=Unparsed(),
+                    worker_settings={},
+                    has_own_limits=False,
+                    has_own_settings=False,
                 )
                 middleware.install(app, plan, ours.relay)
                 http_api.check_keys(app, CLIENT_KEY, ADMIN_KEY)

@@ -64,6 +64,7 @@ async def frontend(
     key: str | None = None,
     manager: Any = None,
     has_own_limits: bool = False,
+    has_own_settings: bool = False,
     **flags: Any,
 ) -> AsyncIterator[Router]:
     """SGLang's application with a stub for a tokenizer manager, in front of a real relay."""
@@ -71,7 +72,11 @@ async def frontend(
         settings = {"chat_template": None, "context_length": None}
         kevlar = ours.relay._args
         plan: Any = SimpleNamespace(
-            kevlar=kevlar, unread=unread, worker_settings=settings, has_own_limits=has_own_limits
+            kevlar=kevlar,
+            unread=unread,
+            worker_settings=settings,
+            has_own_limits=has_own_limits,
+            has_own_settings=has_own_settings,
         )
         with serving(manager or StubManager(), ResumableStreams(1, 1 << 20)) as ours.app:
             ours.side = middleware.install(ours.app, plan, ours.relay)
@@ -259,6 +264,25 @@ async def test_pods_that_write_records_stay_in_token_mode_and_relayed_streams_as
     assert (parsed.headers[MODE], relayed.headers[MODE]) == ("token", "relay")
     assert carried_record.RECORD_HEADER.decode() in pod.asked[-1].headers
     assert worker_settings.unknown(offer, ()) == []
+
+
+@pytest.mark.io
+@pytest.mark.parametrize(
+    ("version_", "flags", "changes", "reason"),
+    [
+        (carried_record.VERSION, {}, {}, "media"),
+        (carried_record.VERSION, {}, {"image_data": "AAAA"}, None),
+        (carried_record.VERSION, {}, {"stream": False}, None),
+        (carried_record.VERSION, {"has_own_settings": True}, {}, None),
+        (carried_record.VERSION, {"router_mode": "token"}, {}, None),
+        (None, {}, {}, None),
+    ],
+)
+async def test_a_stream_with_a_url_is_relayed_to_pods_that_write_records(version_, flags, changes, reason):
+    offer = {carried_record.OFFER_FIELD: version_}
+    body = REQUESTS["/generate"] | {"stream": True, "image_data": "https://images.example/a.png"} | changes
+    async with worker(respond_json, **offer) as pod, frontend(pod, unread=Unparsed(), **flags) as ours:
+        assert (await ours.ask("/generate", body)).headers.get(REASON) == reason
 
 
 @pytest.mark.io

@@ -63,6 +63,8 @@ def test_only_the_operators_own_limit_makes_refusals_final() -> None:
     info = {"model_path": "org/m", "context_length": 5}
     assert choose(info, ["--allowed-media-domains", "a.example"], ServerArgs).has_own_limits
     assert not choose(info, ["--chat-template", "chatml"], ServerArgs).has_own_limits
+    assert choose(info, ["--chat-template", "chatml"], ServerArgs).has_own_settings
+    assert not choose(info, ["--tokenizer-path", "copy", "--port", "1"], ServerArgs).has_own_settings
 
 
 def test_changed_setting_affects_only_the_requests_that_depend_on_it() -> None:

@@ -21,9 +21,16 @@ from sglang_kevlar.router.relay.middleware import RelayMiddleware, aborts_all
 from sglang_kevlar.router.relay.route_table import Endpoint, FindEndpoint
 from sglang_kevlar.router.relay.service import Relay
 from sglang_kevlar.router.relay.standalone import sglang_routes
+from sglang_kevlar.router.shared.media import MEDIA_FIELDS
 from sglang_kevlar.router.token_mode.compatibility import WorkerCompatibility
 from sglang_kevlar.router.token_mode.first_try import FirstTry
-from sglang_kevlar.router.token_mode.mode_rules import ModeRules, field_reason, is_better_relayed, may_have_field
+from sglang_kevlar.router.token_mode.mode_rules import (
+    ModeRules,
+    field_reason,
+    is_better_relayed,
+    may_have_field,
+    needs_record,
+)
 from sglang_kevlar.router.workers.http import parsed
 from sglang_kevlar.server.middleware import in_openai_form
 from sglang_kevlar.upstream.adapter import http_api
@@ -44,10 +51,13 @@ class TokenModeMiddleware(RelayMiddleware):
     async def _serve_inference(self, scope: Scope, path: str, body: bytes, receive: Receive, send: Send) -> None:
         rules, endpoint = self._rules, scope["endpoint"].name
         reason, relay_fields = rules.route_reason(endpoint), rules.relay_fields(endpoint, path)
-        if reason is None and not relay_fields and not rules.prefers_relay:
+        may_need_record = self._may_need_record(body)
+        if reason is None and not (relay_fields or rules.prefers_relay or may_need_record):
             await self._parse_here(scope, again(body, receive), send)
             return
-        needs_fields = reason is not None or rules.prefers_relay or may_have_field(body, relay_fields)
+        needs_fields = (
+            reason is not None or rules.prefers_relay or may_need_record or may_have_field(body, relay_fields)
+        )
         request = HttpRequest.of(scope, body, parsed(body) if needs_fields else None)
         reason, group = reason or field_reason(request.fields, relay_fields), None
         if reason == "settings" and (worker := self._relay.choose()) is not None:
@@ -56,11 +66,17 @@ class TokenModeMiddleware(RelayMiddleware):
             reason = None if self._compatibility.has_same_settings(worker.http.url) else reason
         if reason is None and rules.prefers_relay and self._is_better_relayed(request):
             reason = "release"
+        if reason is None and may_need_record and needs_record(request):
+            reason = "media"
         if reason is None:
             chosen_group.set(group)
             await self._parse_here(scope, again(body, receive), send)
         else:
             await self._relay.to_one(self._job(scope, body, request.fields, reason, group), scope, receive, send)
+
+    def _may_need_record(self, body: bytes) -> bool:
+        may_relay = self._rules.may_relay_for_record and self._only_routes
+        return may_relay and self._relay.settings.all_write_records() and may_have_field(body, MEDIA_FIELDS)
 
     def _is_better_relayed(self, request: HttpRequest) -> bool:
         facts = self._compatibility.other_release_facts
@@ -160,7 +176,9 @@ class ApplicationEndpoints:
 def install(app: Any, plan: LaunchPlan, relay: Relay) -> WorkerCompatibility:
     """Add the middleware to SGLang's application, after all routes have been added."""
     args = plan.kevlar
-    rules = ModeRules(plan.unread, plan.has_own_limits, is_token_forced=args.router_mode == "token")
+    rules = ModeRules(
+        plan.unread, plan.has_own_limits, plan.has_own_settings, is_token_forced=args.router_mode == "token"
+    )
     compatibility = WorkerCompatibility(rules, relay.workers, plan.worker_settings, args.only_routes)
     find = ApplicationEndpoints(app.router.routes).find
     app.user_middleware.insert(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,6 +12,7 @@ from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.resume import routes
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
+from sglang_kevlar.router.shared import media
 from sglang_kevlar.router.workers.server_info import Fields, ServerFacts
 from sglang_kevlar.upstream.adapter import http_api
 
@@ -39,7 +40,9 @@ class ModeRules:
     unread: Unparsed
     #: whether the operator has given the router limits of its own, which only token mode can enforce
     has_own_limits: bool = False
-    #: --router-mode token: stay in token mode in front of workers of another release
+    #: whether it has any setting of its own that a worker would not apply to a relayed request
+    has_own_settings: bool = False
+    #: --router-mode token: relay only what the router cannot parse
     is_token_forced: bool = False
     #: the request types that the router parses with different settings than some worker
     outdated: Unparsed = field(default_factory=Unparsed)
@@ -52,6 +55,11 @@ class ModeRules:
     def prefers_relay(self) -> bool:
         """Whether requests are relayed although the router could parse them, see `is_better_relayed`."""
         return self.is_other_release and not (self.is_token_forced or self.has_own_limits)
+
+    @property
+    def may_relay_for_record(self) -> bool:
+        """Whether a request that `needs_record` gets the same response from a worker as from the router."""
+        return not (self.is_token_forced or self.has_own_limits or self.has_own_settings)
 
     def route_reason(self, endpoint: str) -> RelayReason | None:
         """Why every request to this endpoint is relayed; None if that depends on the request."""
@@ -73,9 +81,9 @@ class ModeRules:
         return fields
 
 
-def may_have_field(body: bytes, relay_fields: Mapping[str, RelayReason]) -> bool:
-    """A cheap test that spares most requests the parsing for `field_reason`."""
-    return any(f'"{name}"'.encode() in body for name in relay_fields)
+def may_have_field(body: bytes, names: Iterable[str]) -> bool:
+    """A cheap test that spares most requests the parsing for `field_reason` or `needs_record`."""
+    return any(f'"{name}"'.encode() in body for name in names)
 
 
 def field_reason(request: Mapping[str, Any], relay_fields: Mapping[str, RelayReason]) -> RelayReason | None:
@@ -88,13 +96,24 @@ def field_reason(request: Mapping[str, Any], relay_fields: Mapping[str, RelayRea
 def is_better_relayed(request: HttpRequest, facts: ServerFacts, settings: ResumeSettings) -> bool:
     """Whether a request to a worker of another release is relayed, which gives its client that release's API.
 
-    The request stays in token mode if relay mode might not serve or resume it, or if it needs the router's own state: a
-    resumable stream, a stored response, or the workers' weight versions.
+    The request stays in token mode if relay mode might not serve or resume it, or if it needs the router's own state.
     """
-    needs_state = request.fields.get("previous_response_id") or request.path.startswith("/v1/responses/")
-    has_constraint = request.fields.get("weight_version") is not None
-    if needs_state or has_constraint or any(name == b"idempotency-key" for name, _ in request.headers):
+    if _needs_router_state(request):
         return False
     if facts.worker_type and pd_requests.why_refused(request.fields) is not None:
         return False
     return not request.is_streamed or routes.is_reliable(request.path, request.fields, facts, settings)
+
+
+def needs_record(request: HttpRequest) -> bool:
+    """Whether a request to workers that write records is relayed, because only a record compares its media."""
+    is_stored = request.path == "/v1/responses" and request.fields.get("store") is not False  # it must outlive a worker
+    may_be_relayed = request.is_streamed and not (is_stored or _needs_router_state(request))
+    return may_be_relayed and routes.is_resumable(request.path) and media.has_linked_media(request.fields)
+
+
+def _needs_router_state(request: HttpRequest) -> bool:
+    """Whether it needs a resumable stream, a stored response, or the workers' weight versions."""
+    needs_stored = request.fields.get("previous_response_id") or request.path.startswith("/v1/responses/")
+    has_constraint = request.fields.get("weight_version") is not None
+    return bool(needs_stored) or has_constraint or any(name == b"idempotency-key" for name, _ in request.headers)

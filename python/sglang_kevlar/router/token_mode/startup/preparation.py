@@ -63,6 +63,7 @@ class RouterPreparation(PreparationPlugin):
             init_info=self._frontend.init_info,
             worker_settings=self._frontend.settings,
             has_own_limits=self._frontend.has_own_limits,
+            has_own_settings=self._frontend.has_own_settings,
         )
 
     def summary(self) -> str | None:

@@ -57,6 +57,8 @@ class Frontend(msgspec.Struct, frozen=True):
     settings: dict[str, Any]
     #: whether the operator has given one of `settings.LIMITS`
     has_own_limits: bool
+    #: see `LaunchPlan`
+    has_own_settings: bool
 
 
 def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Frontend:
@@ -94,7 +96,9 @@ def choose(info: ServerInfo, argv: Sequence[str], kind: type[ServerArgs]) -> Fro
             settings.scope_of(name), f"SGLang here does not know the servers' {option(name)} {unknown_value}"
         )
     has_own_limits = any(option(name) in own for name in settings.LIMITS)
-    return Frontend([*flags, *argv], Unparsed(**why), init_info(info), settings.to_compare(info, names), has_own_limits)
+    has_own_settings = bool({*_adopted_settings()} - {*names, "model_path", "tokenizer_path"})
+    compared = settings.to_compare(info, names)
+    return Frontend([*flags, *argv], Unparsed(**why), init_info(info), compared, has_own_limits, has_own_settings)
 
 
 def of_operator(server_args: ServerArgs) -> list[str]:
