@@ -209,7 +209,7 @@ def run_with_records(args: argparse.Namespace, directory: Path) -> None:
             port = args.port + 2 * place
             pod = stack.enter_context(Pod(args.model, port, directory / f"pod{place}", has_key))
             pod.wait_ready()
-            if (OFFER_FIELD in httpx.get(f"{pod.url}/server_info", timeout=START_TIMEOUT).json()) != has_key:
+            if bool(httpx.get(f"{pod.url}/server_info", timeout=START_TIMEOUT).json()[OFFER_FIELD]) != has_key:
                 raise RuntimeError(f"the pod {name} is not what its name says")
             router = stack.enter_context(Router(port + 1, port, directory / f"router{place}", "relay", ""))
             setups[name] = router, pod

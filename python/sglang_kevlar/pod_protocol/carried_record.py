@@ -2,7 +2,8 @@
 
 The router only carries the record, and never reads it.
 
-1. A server that writes records has `OFFER_FIELD` in its ``/server_info``. The router asks with `RECORD_HEADER`.
+1. Each of our servers has `OFFER_FIELD` in its ``/server_info``, by which a router knows it. The value is `VERSION` if
+   the server writes records, and otherwise null. The router asks for a record with `RECORD_HEADER`.
 2. A stream that carries a record has `RECORD_HEADER` among its own headers. Some of its events, SSE or JSON lines, are
    preceded by lines that begin with `LINE_START`. The router removes these lines and keeps them. They may be ahead
    of the events that it has passed on, and are never behind. After `VOID_LINE`, the record is of no use.

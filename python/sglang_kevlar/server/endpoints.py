@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import warnings
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
@@ -16,6 +17,7 @@ from sglang.srt.managers.tokenizer_manager import ServerStatus
 from sglang_kevlar.core.context_limits import ContextLimits
 from sglang_kevlar.core.group_limits import UNLIMITED
 from sglang_kevlar.http_common import admin_routes
+from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD
 from sglang_kevlar.upstream.adapter import http_api
 
 logger = logging.getLogger(__name__)
@@ -107,6 +109,8 @@ def install(app: FastAPI, source: HealthApi, health_timeout: float) -> None:
     ``health_timeout`` is SGLang's ``HEALTH_CHECK_TIMEOUT``. Raises RuntimeError if SGLang's health routes are not the
     expected ones.
     """
+    # A router reads /openapi.json, and FastAPI would warn of each route that SGLang serves for several methods.
+    warnings.filterwarnings("ignore", "Duplicate Operation ID", UserWarning)
     remove_routes(app, HEALTH_ROUTES)
     check = HealthCheck(source, health_timeout)
     admin_routes.install(app, source, check.takes_requests, http_api.add_admin_route)
@@ -126,6 +130,7 @@ def patch_server_info(app: FastAPI, ranks: Callable[[], int], limits: ContextLim
 
     SGLang reports all flags, including the admin key, to any client that may call the route. Trainers size their
     process group for weight updates by ``num_gpus``; without that field they would count the ranks of only one group.
+    Our router knows the server by `OFFER_FIELD`, to which `streams.carried` gives a value.
     """
     wrap_routes(app, http_api.SERVER_INFO_ROUTES, lambda endpoint: _redacting(endpoint, ranks, limits))
 
@@ -137,7 +142,7 @@ def _redacting(endpoint: Any, ranks: Callable[[], int], limits: ContextLimits) -
         hidden = _redacted(info, [key for name in _SECRET_FLAGS if (key := info.get(name))])
         if limits.present != UNLIMITED:
             hidden |= {name: limit for name, limit in limits.present._asdict().items() if name in hidden}
-        return {**hidden, "num_gpus": ranks()}
+        return {OFFER_FIELD: None, **hidden, "num_gpus": ranks()}
 
     return redacted
 

@@ -20,6 +20,7 @@ import msgspec
 from aiohttp import web
 
 from sglang_kevlar.pod_protocol import handover
+from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD
 from sglang_kevlar.pod_protocol.outage import NO_REPLICA_FIELD
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, SiblingReport
 from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
@@ -208,7 +209,6 @@ class StandIn:
                 web.get("/model_info", self._say(self._model_info)),
                 web.get("/v1/models", self._say(self._models)),
                 web.get("/v1/loads", self._say(self._load_report)),
-                web.get("/openapi.json", self._schema),
                 web.get(handover.PATH, self._hand_over),
                 web.get("/health_generate", self._makes_tokens),
                 web.get("/ready", self._is_ready),
@@ -272,11 +272,7 @@ class StandIn:
     def become_sibling(self, holder: StandIn | None) -> None:
         """Behave as a server of SGLang-Kevlar with --siblings. To be called before the router has probed it."""
         self.sibling = SiblingReport(str(self.port), "" if holder is None else str(holder.port))
-
-    async def _schema(self, _: web.Request) -> web.Response:
-        if self.sibling is None:
-            raise web.HTTPNotFound
-        return web.json_response({"paths": {"/kevlar/status": {}}})
+        self._info.setdefault(OFFER_FIELD, None)
 
     def _load_report(self) -> dict[str, Any]:
         report: dict[str, Any] = {"loads": [*map(self._load, range(self._ranks))]}

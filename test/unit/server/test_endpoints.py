@@ -395,6 +395,7 @@ def test_server_info_redacts_the_servers_keys() -> None:
             "port": 1,
             "launch_command": "serve --admin-api-key *** --x",
             "num_gpus": 4,
+            "kevlar_record_version": None,
             "internal_states": [{**hidden, "env_vars": {"SGLANG_KEVLAR_ADMIN_API_KEY": "***"}}],
         }
 

@@ -140,7 +140,8 @@ def facts_of(info: ServerInfo, schema: object = None) -> ServerFacts:
         publisher=events if isinstance(events := info.get("kv_events"), dict) else {},
         worker_type=cast(WorkerType, "" if mode == "null" else mode),
         bootstrap_port=info.get("disaggregation_bootstrap_port") or 0,
-        is_kevlar=_has_route(schema, "/kevlar/status"),
+        # Servers of 0.5.0 and earlier have the field only if they write records.
+        is_kevlar=carried_record.OFFER_FIELD in info or _has_route(schema, "/kevlar/status"),
         fields=fields_of(schema),
         info=info,
     )
