@@ -22,13 +22,14 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.ticks import until_next
+from sglang_kevlar.pod_protocol import handover
 
 logger = logging.getLogger(__name__)
 
 #: key in the ASGI scope of a request that came through the admin port
 MARK = "kevlar.admin"
-#: Clients need these paths to reconnect to a request with an Idempotency-Key.
-_CLIENT_PREFIX = "/kevlar/requests/"
+#: Clients reconnect to a request with an Idempotency-Key, and our router knows only the clients' port.
+_CLIENT_PREFIXES = ("/kevlar/requests/", handover.PATH)
 _TLS = ("ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "ssl_keyfile_password")
 _ADMIN_PREFIXES = ("/kevlar", "/metrics", "/workers")
 
@@ -36,7 +37,7 @@ _ADMIN_PREFIXES = ("/kevlar", "/metrics", "/workers")
 def is_admin_path(path: str, root: str = "") -> bool:
     """Whether ``path`` is an admin path. ``root`` is the prefix from --fastapi-root-path."""
     return any(
-        each.startswith(_ADMIN_PREFIXES) and not each.startswith(_CLIENT_PREFIX)
+        each.startswith(_ADMIN_PREFIXES) and not each.startswith(_CLIENT_PREFIXES)
         for each in (path, path.removeprefix(root))
     )
 

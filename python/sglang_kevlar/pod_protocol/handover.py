@@ -10,7 +10,7 @@ Its SIGTERM, its pod's deletion, its removal and a drain all start the same hand
 The call needs what a client needs, and grants no more: any request that a client keeps open delays the exit too.
 """
 
-#: A GET request. Status 503 says that the server would not take a stream back any more.
+#: A GET request. Only status 200 says that a server which shuts down would take a stream back.
 PATH = "/kevlar/handover"
 #: How long a server waits for its holder. Kubernetes gives a pod 30 s by default, which must do for the migration too.
 SEND_TIMEOUT_S = 5.0

@@ -185,6 +185,8 @@ class StandIn:
         #: how many calls for a handover have come and are open, and whether the holder has all KV, which they wait for
         self.handovers = self.open_handovers = 0
         self.has_sent_backlog = True
+        #: whether the call gets 404, as behind a proxy that does not pass it on
+        self.hides_handover = False
         self.jobs: list[Job] = []
         #: the ids of requests whose connections broke; SGLang notices that only every 4 s (``_stream_one_response``)
         self._abandoned: set[str] = set()
@@ -282,6 +284,8 @@ class StandIn:
 
     async def _hand_over(self, request: web.Request) -> web.StreamResponse:
         self.handovers += 1
+        if self.hides_handover:
+            raise web.HTTPNotFound
         self.open_handovers += 1
         response = web.StreamResponse()
         with contextlib.suppress(ConnectionError):

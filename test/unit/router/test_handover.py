@@ -177,6 +177,16 @@ async def test_a_stream_that_the_others_refuse_returns(
         assert await stream == RIGHT
 
 
+async def test_streams_stay_on_a_worker_that_shuts_down_and_does_not_get_the_call(siblings: Any) -> None:
+    async with siblings() as fleet:
+        stream, group, worker = await begin_stream(fleet)
+        worker.hides_handover = True
+        terminate(fleet, group)
+        await eventually(lambda: worker.handovers > 1 or stream.done())
+        worker.hangs = False
+        assert await stream == RIGHT and sum(fleet.tries) == 1
+
+
 async def test_a_worker_that_shuts_down_is_not_taken_for_a_paused_one(siblings: Any) -> None:
     """Or a stream that has just moved to it would get a pause's abort or mark."""
     async with siblings() as fleet:

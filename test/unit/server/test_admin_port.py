@@ -47,7 +47,9 @@ def test_admin_paths_are_recognized(path: str) -> None:
     assert is_admin_path(path) and is_admin_path(f"/root{path}", "/root")
 
 
-@pytest.mark.parametrize("path", ["/", "/generate", "/kevlar/requests/r", "/kevlar/requests/r/stream", "/health"])
+@pytest.mark.parametrize(
+    "path", ["/", "/generate", "/kevlar/requests/r", "/kevlar/requests/r/stream", "/kevlar/handover", "/health"]
+)
 def test_client_paths_are_not_admin_paths(path: str) -> None:
     assert not is_admin_path(path)
 

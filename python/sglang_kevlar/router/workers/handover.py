@@ -62,8 +62,8 @@ class WorkerHandover:
                 status, connection = None, None
             finally:
                 self.is_sending = False
-            if status == HTTPStatus.SERVICE_UNAVAILABLE and self._lifecycle.ending:
-                return
+            if status not in (HTTPStatus.OK, None) and self._lifecycle.ending:
+                return  # it would not stay for a stream that the others refuse
             self._is_open = True
             try:
                 await self._drainer.migrate_away(self._lifecycle.group)
