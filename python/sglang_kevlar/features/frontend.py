@@ -84,7 +84,7 @@ def _stream_plugins(
 
     runs = ResumableStreams(plan.kevlar.stream_retention, plan.kevlar.stream_memory << 20)
     found: list[ServerPlugin] = [ResumableStreamsPlugin(runs)]
-    if plan.kevlar.siblings is not None and (key := keys.load(plan.kevlar.cluster_key_file)) is not None:
+    if not plan.kevlar.only_routes and (key := keys.load(plan.kevlar.cluster_key_file)) is not None:
         from sglang_kevlar.streams.carried.server_plugin import CarriedRecordsPlugin
 
         adapter_identity = (lambda _: None) if weights is None else weights.adapter_identity

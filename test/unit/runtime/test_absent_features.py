@@ -10,6 +10,7 @@ import pytest
 
 from kevlar_testing.fakes.frontend_fakes import plan
 from kevlar_testing.packages import FEATURES
+from sglang_kevlar.config import keys
 from sglang_kevlar.config.checks import LaunchRefusedError
 from sglang_kevlar.config.plan import KevlarArgs, Paths
 from sglang_kevlar.features import frontend, is_installed, preparation
@@ -66,6 +67,20 @@ def hide(monkeypatch: pytest.MonkeyPatch, package: str) -> None:
 def packages_of_plugins(kevlar: KevlarArgs, run_dir: Path) -> set[str]:
     plugins = [*preparation.plugins(kevlar), *frontend.plugins(plan(kevlar), Paths(str(run_dir)))]
     return {type(plugin).__module__.split(".")[1] for plugin in plugins}
+
+
+def test_a_server_without_siblings_writes_records_if_it_has_a_cluster_key(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def writes_records(**flags: Any) -> bool:
+        plugins = frontend.plugins(plan(KevlarArgs(**flags)), Paths(str(tmp_path)))
+        return any(type(plugin).__name__ == "CarriedRecordsPlugin" for plugin in plugins)
+
+    monkeypatch.delenv(keys.ENVIRONMENT, raising=False)
+    assert not writes_records()
+    monkeypatch.setenv(keys.ENVIRONMENT, keys.generate())
+    assert writes_records()
+    assert not writes_records(worker_groups=0, worker_urls=("http://127.0.0.1:1",))
 
 
 def test_a_server_without_external_workers_imports_nothing_of_the_router(
