@@ -558,8 +558,6 @@ async def test_concurrency_limit_and_timeout_apply():
         {"input_ids": [1 << 80]},
         {"prompt": [[1], [2]]},
         {"text": "\ud800"},
-        {"input": [{"output": [{"type": "input_image", "image_url": "x" * 100_000}]}]},
-        {"messages": [{"content": [{"image_url": {"url": "x" * 100_000}}]}]},
     ],
 )
 def test_unusual_request_bodies_get_a_small_prompt_estimate(request_):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import string
+import zlib
 from array import array
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
@@ -11,7 +12,7 @@ import msgspec
 
 from sglang_kevlar.core import attribution_line
 from sglang_kevlar.core.journal import RESERVE_NEW_TOKENS
-from sglang_kevlar.core.prefix_index import block_hashes
+from sglang_kevlar.core.prefix_index import DEFAULT_NAMESPACE, block_hashes
 from sglang_kevlar.router.shared import media
 from sglang_kevlar.router.shared.output_limit import output_limit
 
@@ -26,6 +27,9 @@ _WEIGHTS = {string.ascii_letters: 26, " \t": 2, string.digits: 135, string.punct
 _WEIGHT_OF_BYTE = bytes(next((_WEIGHTS[kind] for kind in _WEIGHTS if chr(byte) in kind), 30) for byte in range(256))
 #: of a longer text, about this many bytes are weighed
 _SAMPLE_BYTES = 8192
+#: An image or a clip stands in a prompt as this many letters. They weigh what a small image does, and fill a block.
+_MEDIA_LETTERS = 512
+_DIGITS_TO_LETTERS = str.maketrans(string.digits, "ghijklmnop")
 
 
 class PromptEstimate(NamedTuple):
@@ -38,16 +42,17 @@ class PromptEstimate(NamedTuple):
     has_linked_media: bool = False
 
 
-def estimate(request: Mapping[str, Any]) -> PromptEstimate:
-    """``request`` is not validated, so any field may have any type."""
+def estimate(request: Mapping[str, Any], adapter: str | None = None) -> PromptEstimate:
+    """``request`` is not validated, so any field may have any type. ``adapter``: its LoRA adapter, whose KV differs."""
+    namespace = DEFAULT_NAMESPACE if adapter is None else ascii(adapter)
     prompts = [_as_text(value) if name == "tools" else value for name in _PROMPT_FIELDS if (value := request.get(name))]
     max_new_tokens = output_limit(request) or RESERVE_NEW_TOKENS
     items = [*media.media_in(request)]
     has_links = any(map(media.is_link, items))
     if (ids := _token_ids(prompts)) is not None:
-        return PromptEstimate(len(ids), block_hashes(ids), max_new_tokens, bool(items), has_links)
+        return PromptEstimate(len(ids), block_hashes(ids, namespace), max_new_tokens, bool(items), has_links)
     text = "\n".join(_texts(prompts, media.MAX_DEPTH)).encode(errors="replace")
-    return PromptEstimate(_count_tokens(text), block_hashes(text), max_new_tokens, bool(items), has_links)
+    return PromptEstimate(_count_tokens(text), block_hashes(text, namespace), max_new_tokens, bool(items), has_links)
 
 
 def _count_tokens(text: bytes) -> int:
@@ -69,7 +74,7 @@ def _token_ids(prompts: list[Any]) -> array[int] | None:
 
 
 def _texts(value: Any, depth: int) -> Iterator[str]:
-    """The texts of a prompt. Images and other media are left out: their bytes say nothing about their tokens."""
+    """The texts of a prompt. The media of a message are among them, but not those that stand beside the prompt."""
     if isinstance(value, str):
         yield attribution_line.text_without(value)
     elif isinstance(value, dict) and depth:
@@ -78,9 +83,18 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
                 yield from _texts(each, depth - 1)
             elif name == "input":
                 yield _as_text(each)
+            elif name in media.MEDIA_FIELDS:
+                yield from map(_media_as_text, media.items_of(name, each))
     elif isinstance(value, list) and depth and value and not isinstance(value[0], int):
         for each in value:
             yield from _texts(each, depth - 1)
+
+
+def _media_as_text(item: str) -> str:
+    """An item's bytes say nothing about its tokens. A link's query is left out: it may be signed anew for each turn."""
+    name = item.partition("?")[0] if media.is_link(item) else item
+    letters = f"{zlib.crc32(name.encode(errors='replace')):08x}".translate(_DIGITS_TO_LETTERS)
+    return letters * (_MEDIA_LETTERS // len(letters))
 
 
 def ignores_eos(request: Mapping[str, Any]) -> bool:

@@ -164,7 +164,9 @@ class Relay(RequestHooks):
         await downstream.fail(Failure(503, why, "no_group", RETRY_AFTER_S))
 
     def _submit(self, job: RelayJob, response: ClientResponse, bound_to: int | None) -> RelayedRequest:
-        dispatcher, prompt = self._failover.dispatcher, prompt_estimate.estimate(job.http.fields)
+        dispatcher = self._failover.dispatcher
+        adapter = adapter_of(job.http.fields, self._served_names())
+        prompt = prompt_estimate.estimate(job.http.fields, adapter)
         entry = dispatcher.open_entry(
             traced_rids.new_rid(dict(job.http.headers).get(request_ids.HEADER, b"relayed")),
             prompt_tokens=prompt.tokens,
@@ -174,7 +176,6 @@ class Relay(RequestHooks):
             pinned_group=None,
             call=None,
         )
-        adapter = adapter_of(job.http.fields, self._served_names())
         request = RelayedRequest(entry, job, prompt, adapter, response, self._make_attempt)
         if runs_model(job.http.method, job.http.path) and job.reason is not None:
             request.priority = self._failover.groups.queue_rules.priority_of(job.http.fields.get("priority"))
