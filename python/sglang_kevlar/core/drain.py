@@ -116,23 +116,29 @@ class Drainer:
             for request in self.dispatcher.in_flight.values()
         )
 
-    async def spare_unresumable(self, lifecycle: GroupLifecycle, cause: str) -> bool:
+    async def spare_requests(self, lifecycle: GroupLifecycle, cause: str) -> bool:
         """For an external worker that holds its requests through a restart, and resumes all of them itself.
 
-        Returns False if ending the epoch would fail no request. Otherwise the other requests migrate here, and the
-        caller has to leave the epoch alone. Those with a streak stay too, because no crash could be blamed on them.
+        Returns False if no request has to stay there: none that a failover would fail, and none in quarantine.
+        Otherwise the other requests migrate here, and the caller has to leave the epoch alone.
         """
         async with self.lock:
             channel, dispatcher = self.groups.channels.get(lifecycle.group), self.dispatcher
             requests = dispatcher.requests_on(lifecycle.group, lifecycle.epoch)
-            resumable = [each for each in requests if self._survives_loss(each)]
-            if channel is None or len(resumable) == len(requests):
+            free = [each for each in requests if self._survives_loss(each) and not each.is_quarantined]
+            if channel is None or len(free) == len(requests):
                 return False
-            going = [each for each in resumable if self._has_target(each) and not dispatcher.detector.has_streak(each)]
+            going = [each for each in free if self._has_target(each) and self._may_leave_unjudged(each)]
             if going and not lifecycle.serves:
                 dispatcher.detector.on_relief(lifecycle.group, lifecycle.epoch, going, clock.monotonic())
                 self._migrate(channel, dict.fromkeys(going), cause, "report")
             return True
+
+    def _may_leave_unjudged(self, request: InFlight) -> bool:
+        """Without the loss of the epoch, no crash is blamed on a request here, and no failover counts. So a request
+        with a streak leaves only if its worker has judged it, and none leaves without end."""
+        is_cleared = request.pod_report is not None or not self.dispatcher.detector.has_streak(request)
+        return is_cleared and request.entry.redirects < self.dispatcher.args.max_redirects
 
     def _survives_loss(self, request: InFlight) -> bool:
         may_fail_to_resume = bool(request.delivered_tokens) and not request.resumes_reliably

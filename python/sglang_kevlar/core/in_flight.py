@@ -22,6 +22,7 @@ from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import WeightsName
+from sglang_kevlar.pod_protocol.request_report import RequestReport
 
 
 class Outcome(Protocol):
@@ -154,12 +155,24 @@ class InFlight(ABC):
         self.tried_until = -math.inf
         #: whether it has left a slow group, and no group has been fast with it since (`core.slow_groups`)
         self.may_carry_slowness = False
+        #: in a router: what its workers have last said about its attempts there
+        self.pod_reports: dict[Attempt, RequestReport] = {}
 
     @property
     def attempt(self) -> Attempt:
         """Of a request that is on a group."""
         assert self.entry.attempt is not None, f"request {self.entry.rid} is on no group"
         return self.entry.attempt
+
+    @property
+    def pod_report(self) -> RequestReport | None:
+        """What its worker says about the current attempt."""
+        return self.pod_reports.get(self.attempt)
+
+    @property
+    def is_quarantined(self) -> bool:
+        """Of a request that is on a group: see `RequestReport.is_quarantined`."""
+        return self.pod_report is not None and self.pod_report.is_quarantined
 
     @property
     def is_on_retry(self) -> bool:

@@ -10,6 +10,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from sglang_kevlar.pod_protocol.request_report import RequestReport
+
 #: A request with this header asks for the report.
 REPORT_HEADER = b"x-kevlar-sibling"
 #: the member of the reply that has it
@@ -31,3 +33,6 @@ class SiblingReport(msgspec.Struct, frozen=True):
     is_leaving: bool = False
     #: the server's --host-label; empty with an --admin-port, which hides the status from clients
     host: Annotated[str, Meta(max_length=64)] = ""
+    #: By `RouterAttempt.name`: the routers' requests that are suspects, and all of them while no own replica is
+    #: healthy. It has only those of the frontend that responds.
+    requests: dict[str, RequestReport] = {}

@@ -3,6 +3,7 @@
 Borrowing must not spread a failure. So these requests wait for their own replica, as they would without siblings:
 
 * a suspect that needs a trial, and any request that was on a sibling when that failed without an explanation;
+* a request that has failed here, and on another server before our router sent it;
 * the other requests of such a request's call, which is why one call uses only one sibling at a time;
 * after a crash from load, new requests except short ones, and streams that would form a like batch on a lender;
 * requests that lenders have returned or lost too often;
@@ -34,6 +35,7 @@ from sglang_kevlar.core.queue_report import MAX_RESERVED_TOKENS
 from sglang_kevlar.core.stall_relief import StallRelief
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.observability.rare_log import RareLog
+from sglang_kevlar.pod_protocol.request_report import RequestReport
 from sglang_kevlar.siblings.protocol import BorrowerNeed, Marks, Return
 from sglang_kevlar.siblings.source import NO_OFFER, Sibling, SiblingGroups
 
@@ -56,6 +58,7 @@ class Borrower(Borrowing, RequestHooks):
         refusal: Callable[[], str],
         kv_holder: Callable[[Channel], Channel | None] = lambda own: None,
         on_approximate: Callable[[InFlight, str], None] = lambda request, why: None,
+        has_failed_elsewhere: Callable[[InFlight], bool] = lambda request: False,
     ) -> None:
         """
         Args:
@@ -64,6 +67,7 @@ class Borrower(Borrowing, RequestHooks):
             refusal: returns why this server borrows nothing now, or an empty string.
             kv_holder: see `Borrowing.kv_holder`.
             on_approximate: is told of a response that a lender has resumed only approximately.
+            has_failed_elsewhere: returns the request's `RouterAttempt.is_suspect`.
         """
         self._failover = failover
         self._groups = failover.groups
@@ -73,6 +77,7 @@ class Borrower(Borrowing, RequestHooks):
         self._refusal = refusal
         self._kv_holder = kv_holder
         self._on_approximate = on_approximate
+        self._has_failed_elsewhere = has_failed_elsewhere
         self._log = RareLog(logger)
         #: of the own replica that was ready last; empty until then
         self._identity = WeightsIdentity()
@@ -167,6 +172,8 @@ class Borrower(Borrowing, RequestHooks):
         was_refused = any(lifecycle.known.is_borrowed for lifecycle in request.refused_by)
         if cannot_return or was_refused or request.is_probe or self._has_tried_too_often(request):
             return True
+        if self._has_failed_here(request) and self._has_failed_elsewhere(request):
+            return True
         standing = self._detector.standing(request)
         return standing.is_tried or standing is SuspectState.AWAITS_VERDICT or bool(self._suspected_of(request))
 
@@ -185,6 +192,36 @@ class Borrower(Borrowing, RequestHooks):
             return False
         incidents = {*of_lenders, *(strike.incident for strike in request.entry.strikes if strike.is_evidence)}
         return len(incidents) > 1 or incidents.pop().id not in self._gone_servers
+
+    def report_on(self, request: InFlight) -> RequestReport:
+        """What our router is told. Servers that have gone whole quarantine no request by themselves, because nodes are
+        often reclaimed together. The router's own count bounds a request that ends whole servers."""
+        lenders = {incident.id for incident in self._suspected_of(request)}
+        if self._is_on_stalled_lender(request):
+            lenders.add((request.attempt.group, request.attempt.epoch))
+        has_failed_here = self._has_failed_here(request)
+        has_failed_elsewhere = self._has_failed_elsewhere(request)
+        if has_failed_here:
+            is_quarantined = bool(lenders) or has_failed_elsewhere
+        else:
+            is_quarantined = bool(lenders - self._gone_servers) and (len(lenders) > 1 or has_failed_elsewhere)
+        return RequestReport(has_failed_here or bool(lenders), is_quarantined)
+
+    def _has_failed_here(self, request: InFlight) -> bool:
+        """Whether the request may have caused a failure or the present stall of an own replica."""
+        entry = request.entry
+        own = None if entry.attempt is None else self._groups.channels.get(entry.attempt.group)
+        if own is not None and own.lifecycle.is_stalled and entry.started:
+            return True
+        # A request that was only queued may be a copy of one that ran.
+        has_copies = request.call is not None and len(request.call.requests) > 1
+        own_strikes = (strike for strike in entry.strikes if strike.incident.group not in self._source.table.groups)
+        return any(strike.is_open if has_copies else strike.is_evidence for strike in own_strikes)
+
+    def _is_on_stalled_lender(self, request: InFlight) -> bool:
+        attempt = request.entry.attempt
+        lender = None if attempt is None else self._source.table.groups.get(attempt.group)
+        return lender is not None and lender.offer.is_stalled
 
     def _suspected_of(self, request: InFlight) -> list[Incident]:
         """The failures and stalls of lenders that the request, or another of its call, may have caused."""

@@ -1,4 +1,4 @@
-"""A server's side of the `SiblingReport`: which holder it names, and how the report gets into ``/v1/loads``."""
+"""A server's side of the `SiblingReport`: which holder and requests it names, and how it gets into ``/v1/loads``."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
+from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.pod_protocol.request_report import RequestReport, RouterAttempt
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, REPORT_HEADER, SiblingReport
+from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.siblings.source import SiblingGroups
 
 #: After this long the earlier holder lacks too much, however little a new one has.
@@ -23,6 +26,37 @@ MAX_CATCH_UP_S = 30.0
 def server_id(launch_id: str) -> str:
     """The launch's id itself is not for clients: it names files, and is a ticket for the weights."""
     return hashlib.sha256(b"sglang-kevlar server: " + launch_id.encode()).hexdigest()[:16]
+
+
+def _attempt_of(request: InFlight) -> RouterAttempt | None:
+    outcome = request.outcome
+    return RouterAttempt.of(outcome.headers) if isinstance(outcome, RequestOutcome) else None
+
+
+def has_failed_elsewhere(request: InFlight) -> bool:
+    attempt = _attempt_of(request)
+    return attempt is not None and attempt.is_suspect
+
+
+def request_reports(
+    failover: Failover[Any], report_on: Callable[[InFlight], RequestReport]
+) -> dict[str, RequestReport]:
+    """`SiblingReport.requests`. To a router, the requests of a batch or of n > 1 are one."""
+    groups, reports = failover.groups, dict[str, RequestReport]()
+    is_healthy = any(each.lifecycle.serves and not each.lifecycle.suspicions for each in groups.channels.values())
+    for request in failover.dispatcher.in_flight.values():
+        is_ordinary = is_healthy and not request.entry.strikes
+        if is_ordinary or (attempt := _attempt_of(request)) is None:
+            continue
+        report = report_on(request)
+        if report.is_suspect or not is_healthy:
+            name = attempt.name
+            reports[name] = _merged(report, reports[name]) if name in reports else report
+    return reports
+
+
+def _merged(one: RequestReport, other: RequestReport) -> RequestReport:
+    return RequestReport(one.is_suspect or other.is_suspect, one.is_quarantined or other.is_quarantined)
 
 
 class ReportedHolder(RequestHooks):

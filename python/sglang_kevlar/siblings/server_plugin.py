@@ -43,7 +43,13 @@ from sglang_kevlar.siblings.outputs import BorrowerMessages, LentOutputs
 from sglang_kevlar.siblings.protection import Protection, protection_of
 from sglang_kevlar.siblings.protocol import DiscardKv, KeyKind
 from sglang_kevlar.siblings.route import LendingRoute, Links
-from sglang_kevlar.siblings.router_report import ReportedHolder, ReportInLoads, server_id
+from sglang_kevlar.siblings.router_report import (
+    ReportedHolder,
+    ReportInLoads,
+    has_failed_elsewhere,
+    request_reports,
+    server_id,
+)
 from sglang_kevlar.siblings.source import Sibling, SiblingGroups
 from sglang_kevlar.weights.server_plugin import WeightsPlugin
 
@@ -94,7 +100,9 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._kv = KvHolders(failover, source, self._exchanges_kv)
         requests = LentRequests(frontend.manager, failover)
         self._lender = Lender(failover, requests.open, self._kv.stores_of, self._why_not_lend, self._server)
-        self._borrower = Borrower(failover, source, self._why_not_borrow, self._kv.holder_for, self._on_approximate)
+        self._borrower = Borrower(
+            failover, source, self._why_not_borrow, self._kv.holder_for, self._on_approximate, has_failed_elsewhere
+        )
         self._holder = ReportedHolder(failover, source)
         outputs = LentOutputs(failover, self._lender)
         failover.hooks += [self._borrower, self._lender, outputs, self._kv, self._holder, self]
@@ -261,6 +269,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             promotion_token_s=max((load.promotion_token_s for load in loads), default=0.0),
             is_leaving=self._frontend.manager.gracefully_exit,
             host="" if self._plan.kevlar.admin_port else self._own.location.node,
+            requests=request_reports(self._failover, self._borrower.report_on),
         )
 
     def status(self) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from aiohttp import web
 from sglang_kevlar.pod_protocol import handover
 from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD
 from sglang_kevlar.pod_protocol.outage import NO_REPLICA_FIELD
+from sglang_kevlar.pod_protocol.request_report import RequestReport, RouterAttempt
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, SiblingReport
 from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
 
@@ -275,6 +276,17 @@ class StandIn:
         """Behave as a server of SGLang-Kevlar with --siblings. To be called before the router has probed it."""
         self.sibling = SiblingReport(str(self.port), "" if holder is None else str(holder.port))
         self._info.setdefault(OFFER_FIELD, None)
+
+    @property
+    def attempts(self) -> list[RouterAttempt | None]:
+        """What the router has said about each request to /generate."""
+        return [
+            RouterAttempt.of((key.lower().encode(), value.encode()) for key, value in each.items())
+            for each in self.headers
+        ]
+
+    def report_on_last_request(self, report: RequestReport) -> None:
+        self.sibling.requests[self.attempts[-1].name] = report
 
     def _load_report(self) -> dict[str, Any]:
         report: dict[str, Any] = {"loads": [*map(self._load, range(self._ranks))]}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -28,6 +29,7 @@ from sglang_kevlar.http_common.graceful_shutdown import GracefulShutdown
 from sglang_kevlar.server.fleet import FleetPlugin
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.server.output_processor import SKIPPED_RID
+from sglang_kevlar.siblings.locations import Location
 from sglang_kevlar.siblings.outputs import BorrowerMessages
 from sglang_kevlar.siblings.server_plugin import SiblingsPlugin
 from sglang_kevlar.siblings.source import SiblingGroups
@@ -58,7 +60,7 @@ class Siblings(SiblingsPlugin):
 
     def __init__(self, pod: Pod) -> None:
         super().__init__(plan(pod.args), Paths("run"), weights=None)
-        self._own = SimpleNamespace(key_kind="cluster key")
+        self._own = SimpleNamespace(key_kind="cluster key", location=Location())
         dial = pod.fleet.network.dialler_of(pod)
         self._source = self.source = SiblingGroups(pod.args, pod.actor.on_event, dial, BorrowerMessages())
         self.attach(pod.frontend)
@@ -183,9 +185,11 @@ class Pod(ControllersWorld):
 
     # ---- the clients' side
 
-    async def serve(self, request: ClientRequest, is_warm_up: bool = False) -> RequestOutcome:
+    async def serve(
+        self, request: ClientRequest, is_warm_up: bool = False, headers: Sequence[tuple[bytes, bytes]] = ()
+    ) -> RequestOutcome:
         """Cancel this if the client leaves."""
-        response = Response(request, RequestOutcome(), Call())
+        response = Response(request, RequestOutcome(headers=headers), Call())
         outcome = response.outcome
         await self._fleet_plugin.admit_call(None if is_warm_up else SimpleNamespace(scope={SCOPE_KEY: outcome}))
         await self.is_unpaused.wait()

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit, urlunsplit
 from starlette.types import Scope
 
 from sglang_kevlar.pod_protocol.carried_record import RECORD_HEADER, RESUME_HEADER
+from sglang_kevlar.pod_protocol.request_report import ATTEMPT_HEADER
 from sglang_kevlar.router.workers.client_request import HOP_BY_HOP_HEADERS, end_to_end
 
 Headers = Sequence[tuple[bytes, bytes]]
@@ -22,8 +23,8 @@ _OWN_HEADERS = _RECORD_HEADERS | frozenset(
     b"access-control-allow-credentials access-control-expose-headers proxy-authenticate proxy-connection "
     b"upgrade".split()
 )
-#: The events of a compressed stream could not be recorded.
-_NOT_FORWARDED = HOP_BY_HOP_HEADERS | _RECORD_HEADERS | {b"accept-encoding"}
+#: A client has no say in what is held against its request. The events of a compressed stream could not be recorded.
+_NOT_FORWARDED = HOP_BY_HOP_HEADERS | _RECORD_HEADERS | {ATTEMPT_HEADER, b"accept-encoding"}
 #: the strings that a worker's pydantic models read as false
 _FALSE_STRINGS = ("false", "f", "no", "n", "off", "0")
 

@@ -307,6 +307,7 @@ class WorkerClient:
         if prompt.has_media:
             channel.with_media.add(self._rid)
         channel.tokens_to_encode += prompt.tokens
+        headers += channel.attempt_header(self._rid)
         rank = channel.choose_rank(prompt.tokens, lambda: prompt.blocks) if path in _GENERATION_PATHS else None
         pairs = channel.pairs if runs_model(method, path) else None
         given, has_rid = self._http.fields, "rid" in self._http.fields and is_idempotent

@@ -5,7 +5,7 @@ makes progress: its requests leave after seconds (`stall_watch`), and it is lost
 
 A worker that runs SGLang-Kevlar outlives its replicas, and says in ``/ready`` that it has none. It is then lost as soon
 as another worker serves. Until then its requests stay, because it has their KV. A request that the router cannot resume
-stays in any case, and keeps the epoch from ending.
+stays in any case, and keeps the epoch from ending. So does one that the worker has in quarantine (`pod_requests`).
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ from sglang_kevlar.router.workers.addresses import is_unreachable
 from sglang_kevlar.router.workers.handover import WorkerHandover
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.model_info import MODEL_INFO_PATHS, ModelInfo, ModelWatch, may_be_blocked
+from sglang_kevlar.router.workers.pod_requests import PodRequests
 from sglang_kevlar.router.workers.server_info import ServerFacts
-from sglang_kevlar.router.workers.silence import WorkerPoll, WorkerSilence
+from sglang_kevlar.router.workers.silence import Verdict, WorkerPoll, WorkerSilence
 from sglang_kevlar.router.workers.stall_watch import IDLE_LOOK_INTERVAL_S, LOOK_INTERVAL_S, StallWatch, WorkerLook
 from sglang_kevlar.router.workers.table import ExternalWorker
 from sglang_kevlar.router.workers.worker_channel import WorkerChannel
@@ -150,6 +151,17 @@ class WorkerMonitor:
         #: Monotonic time of the last poll that was not refused, or at which new tokens had arrived.
         self._usable_at = clock.monotonic()
         self._usable_tokens = 0
+        self._pod_requests = PodRequests()
+        #: Monotonic time since which a verdict of `silence` has been put off for a quarantine; None if none is.
+        self._deferred_since: float | None = None
+
+    def attempt_header(self, wire_rid: str) -> bytes:
+        """The line that tells a worker of SGLang-Kevlar about a client's request; empty for any other."""
+        drainer = self._drainer()
+        if not self.facts.is_kevlar or drainer is None or self.channel is None:
+            return b""
+        request = drainer.dispatcher.find(wire_rid, self.channel)
+        return b"" if request is None else self._pod_requests.header_line(request)
 
     async def is_alive(self, lifecycle: GroupLifecycle, was_misrouted: bool = False) -> bool:
         """Whether the worker is alive after a request has failed there. Waits until it responds or its epoch ends.
@@ -391,8 +403,11 @@ class WorkerMonitor:
         return any(not other.suspicions and other.known.worker_type != "prefill" for other in others)
 
     async def _keeps_requests(self, cause: str) -> bool:
+        lifecycle = self._worker.lifecycle
+        if lifecycle.sibling is not None:  # the last report may be from before a lender's failure
+            await self._poll_sibling_report()
         drainer = self._drainer()
-        return drainer is not None and await drainer.spare_unresumable(self._worker.lifecycle, cause)
+        return drainer is not None and await drainer.spare_requests(lifecycle, cause)
 
     async def _ask(self) -> _Reply:
         """Only SGLang's own response passes, which also shows the worker's model and weights.
@@ -434,13 +449,25 @@ class WorkerMonitor:
         """Act on what a poll shows of the worker's scheduler. Returns the loss if the scheduler hangs."""
         if self._stalls.stall is not None:  # it owes a token, even if its requests have left
             poll = poll._replace(requests=max(1, poll.requests))
-        loss, silent_requests = self.silence.look(poll, now)
+        loss, silent_requests = self._sparing_quarantine(self.silence.look(poll, now), now)
         if loss is not None:
             certain_since = loss.certain_since if self.paused_since is None else self.paused_since
             return Loss(loss.kind, f"{self.http.url}: {loss.cause}", loss.since, certain_since)
         channel.report_silent(silent_requests)
         self._update_probe(channel)
         return None
+
+    def _sparing_quarantine(self, verdict: Verdict, now: float) -> Verdict:
+        """A quarantined request may hang its worker, which notices that at about the same time as the router. A
+        failover would hang the next one, so the worker gets --hold-timeout to end the hang itself."""
+        quarantined = self._pod_requests.quarantined
+        others = {key: seconds for key, seconds in verdict.silent.items() if key.rid not in quarantined}
+        moves_quarantined = bool(quarantined) and (verdict.loss is not None or len(others) < len(verdict.silent))
+        if not moves_quarantined:
+            self._deferred_since = None
+            return verdict
+        self._deferred_since = self._deferred_since or now
+        return Verdict(silent=others) if now - self._deferred_since < self._args.hold_timeout else verdict
 
     @property
     def _needs_probe(self) -> bool:
@@ -494,6 +521,9 @@ class WorkerMonitor:
             if (channel := self.channel) is not None:
                 channel.place = dataclasses.replace(channel.place, host=self._worker.host)
             self._follow_ending(lifecycle, lifecycle.sibling)
+            reports, drainer = lifecycle.sibling.requests, self._drainer()
+            if drainer is not None and self._pod_requests.is_news(reports):
+                self._pod_requests.note(reports, drainer.dispatcher.requests_on(lifecycle.group, lifecycle.epoch))
 
     async def _poll_sibling_report(self) -> None:
         """For a decision that cannot wait for the next poll."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -86,7 +86,7 @@ class WorkerPoll(NamedTuple):
 class Verdict(NamedTuple):
     loss: Loss | None = None
     #: keys of `WorkerPoll.watched`, with the seconds for which each has been silent
-    silent: Mapping[Hashable, float] = {}
+    silent: Mapping[Any, float] = {}
 
 
 @dataclass(slots=True)

@@ -151,7 +151,9 @@ class ExternalWorkers(GroupSource):
         place = Place(g.url, host=g.host, local=False, version=f"sglang {monitor.facts.version}")
         polls = partial(monitor.is_alive, ready.lifecycle), partial(monitor.is_replaced_by_proxy, ready.lifecycle)
         pairs = self.pairs if monitor.facts.worker_type == "decode" else None
-        epoch = WorkerEpoch(ready.lifecycle, place, monitor.facts, monitor.http, *polls, pairs, monitor.ranks)
+        epoch = WorkerEpoch(
+            ready.lifecycle, place, monitor.facts, monitor.http, *polls, pairs, monitor.ranks, monitor.attempt_header
+        )
         monitor.channel = self._open_channel(epoch)
         if monitor.facts.worker_type:
             self.pairs.add(monitor.channel)

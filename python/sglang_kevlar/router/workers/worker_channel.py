@@ -67,6 +67,8 @@ class WorkerEpoch:
     pairs: PdPairs | None = None
     #: Chooses each request's DP rank; None leaves that to the worker.
     ranks: DpRankChoice | None = None
+    #: `WorkerMonitor.attempt_header`
+    attempt_header: Callable[[str], bytes] = lambda wire_rid: b""
 
 
 class ChannelTask(ABC):
@@ -90,6 +92,7 @@ class WorkerChannel(QueuedChannel):
         self.server, self.http, self.pairs = epoch.facts, epoch.http, epoch.pairs
         self.is_alive, self._ranks = epoch.is_alive, epoch.ranks
         self._is_replaced_by_proxy = epoch.is_replaced_by_proxy
+        self.attempt_header = epoch.attempt_header
         #: Whether polls keep the label of the worker's weights up to date.
         self.is_label_polled = True
         #: For each request, that label when the core last let the request go here.

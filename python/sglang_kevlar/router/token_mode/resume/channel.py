@@ -217,7 +217,7 @@ class ExternalWorkerChannel(WorkerChannel):
             self._wire_ids.release(wire_rid, clock.monotonic())
 
     async def _generate(self, message: TokenizedGenerateReqInput, body: dict[str, Any], client: ClientRequest) -> None:
-        headers = client.header_lines(self.http.key is not None)
+        headers = client.header_lines(self.http.key is not None) + self.attempt_header(message.rid)
         rid, response = message.rid, WorkerResponse(message, self._shared.model)
         no_replay_reason = approximate = ""
         try:
@@ -400,7 +400,8 @@ class ExternalWorkerChannel(WorkerChannel):
     async def _embed(self, message: TokenizedEmbeddingReqInput, body: dict[str, Any], client: ClientRequest) -> None:
         if "text" not in body and "input_ids" not in body:
             body["input_ids"] = list(message.input_ids or ())
-        rid, headers = message.rid, client.header_lines(self.http.key is not None)
+        rid = message.rid
+        headers = client.header_lines(self.http.key is not None) + self.attempt_header(rid)
         for number in itertools.count(1):
             body["rid"] = self._take_id(rid, client, number)
             try:

@@ -1,0 +1,71 @@
+"""What the router does with a pod's reports on its requests, in both modes. The pods are mocks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kevlar_testing.fakes.mock_fleet import RIGHT, SHORT_HANG, Fleet, fleets
+from kevlar_testing.fakes.relay_world import eventually
+from sglang_kevlar.pod_protocol.request_report import RequestReport
+from sglang_kevlar.router.workers import monitor
+
+pytestmark = [pytest.mark.slow, pytest.mark.io]
+
+QUARANTINED = RequestReport(is_suspect=True, is_quarantined=True)
+
+
+@pytest.fixture(params=["relay", "token"])
+def fleet(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+    monkeypatch.setattr(monitor, "NO_REPLICA_GRACE_S", 0.1)
+    return fleets(request.param, tmp_path, monkeypatch)
+
+
+async def report(ours: Fleet, said: RequestReport) -> None:
+    """The first pod reports on its last request."""
+    ours.workers[0].report_on_last_request(said)
+    await eventually(lambda: any(each.pod_report == said for each in ours.failover.dispatcher.in_flight.values()))
+
+
+@pytest.mark.parametrize(
+    ("said", "is_suspect"),
+    [(RequestReport(), False), (RequestReport(is_suspect=True), True), (None, True)],
+    ids=["cleared", "suspect", "a pod of an earlier release"],
+)
+async def test_the_next_pod_learns_what_the_last_one_knows(fleet, said: RequestReport | None, is_suspect: bool) -> None:
+    async with fleet(are_siblings=True) as ours:
+        result = await ours.begin(tokens=300)
+        if said is not None:
+            await report(ours, said)
+        ours.workers[0].lose_replica()
+        assert await result == RIGHT
+        assert [each.is_suspect for worker in ours.workers for each in worker.attempts] == [False, is_suspect]
+
+
+async def test_an_unmodified_worker_is_told_nothing(fleet) -> None:
+    async with fleet(1) as ours:
+        assert await ours.ask(tokens=2) == RIGHT and ours.workers[0].attempts == [None]
+
+
+async def test_only_the_quarantined_request_waits_for_its_pods_replica(fleet) -> None:
+    async with fleet(are_siblings=True) as ours:
+        leaves, _, stays = [await ours.begin(tokens=300) for _ in range(3)]
+        await report(ours, QUARANTINED)
+        ours.workers[0].lose_replica()
+        assert await leaves == RIGHT and ours.tries == [2, 2] and not stays.done()
+        ours.workers[0].regain_replica()
+        assert await stays == RIGHT and ours.tries == [2, 2]
+
+
+async def test_a_pod_that_hangs_keeps_a_quarantined_request_only_for_the_hold_timeout(fleet) -> None:
+    async with fleet(are_siblings=True, hold_timeout=3.0, **SHORT_HANG) as ours:
+        result = await ours.begin(tokens=300)
+        await report(ours, QUARANTINED)
+        ours.workers[0].hangs = True
+        await asyncio.sleep(3)
+        assert ours.tries == [1, 0]
+        assert await result == RIGHT and ours.failovers == ["hang"] and ours.workers[1].attempts[0].is_suspect
