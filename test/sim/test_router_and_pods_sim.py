@@ -21,8 +21,9 @@ POISONS = [
     pytest.param(Poison("aborts"), 2, id="aborts a decode step", marks=slow),
     pytest.param(Poison("aborts", survives=40), 2, id="aborts long after each resume", marks=slow),
     pytest.param(Poison("raises", from_length=None), 2, id="raises", marks=slow),
+    # Before any report, the router may take it for a request in a queue, and move it.
     pytest.param(Poison("hangs", from_length=None), 3, id="hangs its prefill", marks=slow),
-    pytest.param(Poison("hangs"), 3, id="hangs a decode step", marks=slow),
+    pytest.param(Poison("hangs"), 2, id="hangs a decode step", marks=slow),
 ]
 streamed_or_not = pytest.mark.parametrize(
     "is_stream", [pytest.param(True, id="streamed"), pytest.param(False, id="whole", marks=slow)]
@@ -84,3 +85,61 @@ def test_an_innocent_stream_moves_on_through_two_reclaimed_nodes_and_a_killed_ra
         assert all(each.is_right for each in (client, *others))
 
     play_routed(scenario, pods=6)
+
+
+# ---- the nearest layer that is alive owns a fault
+
+
+async def kill_a_busy_rank(routed: RoutedFleet, requests: int, is_stream: bool = True) -> list[Client]:
+    """Returns the clients of the pod whose rank it was."""
+    pod, clients = routed.fleet.pods[0], [routed.ask(60, is_stream) for _ in range(requests)]
+    await asyncio.sleep(3)
+    pod.kill_rank()
+    return [each for each in clients if each.sent_to == [pod]]
+
+
+@streamed_or_not
+def test_the_router_leaves_alone_what_the_siblings_of_a_dead_rank_run(is_stream: bool) -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        hit = await kill_a_busy_rank(routed, 9, is_stream)
+        await asyncio.sleep(2)
+        later = [routed.ask(8) for _ in range(3)]
+        await routed.finish()
+        assert len(routed.fleet.loans) == len(hit) == 3
+        assert all(each.is_right and len(each.sent_to) == 1 for each in routed.clients)
+        assert all(each.sent_to != hit[0].sent_to for each in later)
+
+    play_routed(scenario, pods=3)
+
+
+@slow
+def test_the_router_moves_only_what_no_sibling_has_a_place_for() -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        hit = await kill_a_busy_rank(routed, 21)
+        await asyncio.sleep(2.5)
+        assert sorted(len(each.sent_to) for each in hit) == [1] * 2 + [2] * 5
+        await routed.finish()  # the lenders now have queues, and so hand their loans back
+        assert all(each.is_right and len(each.sent_to) <= 2 for each in routed.clients)
+
+    play_routed(scenario, pods=3)
+
+
+@slow
+@pytest.mark.parametrize("lost", ["the borrower", "the lender", "the lender's rank", "the lender's progress"])
+def test_a_lent_stream_does_not_wait_for_a_restart_after_a_second_fault(lost: str) -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        fleet = routed.fleet
+        (client,) = await kill_a_busy_rank(routed, 1)
+        await asyncio.sleep(4)
+        (lender,) = (pod for pod in fleet.pods if pod.replica is not None and pod.replica.running)
+        faults = {
+            "the borrower": fleet.pods[0].exit,
+            "the lender": lender.exit,
+            "the lender's rank": lender.kill_rank,
+            "the lender's progress": lambda: lender.stall(fleet.restart_s),
+        }
+        faults[lost]()
+        await client.exchange.end(timeout=fleet.restart_s / 2)
+        assert client.is_right
+
+    play_routed(scenario, pods=4)

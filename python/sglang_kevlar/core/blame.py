@@ -337,7 +337,7 @@ class PoisonDetector:
         here = request.attempt.group, request.attempt.epoch
         has_failed_elsewhere = any(strike.incident.id != here for strike in self._streak(request))
         is_suspect = has_failed_elsewhere or self.standing(request) is not SuspectState.FREE
-        return not (is_suspect or request.is_quarantined or may_hang_in_prefill(request, stall))
+        return not is_suspect and not may_hang_in_prefill(request, stall)
 
     def is_unexplained(self, incidents: Sequence[Incident], requests: Iterable[InFlight]) -> bool:
         """Whether nothing is to blame for any of a group's ``incidents``, and neither load nor a request may yet be."""

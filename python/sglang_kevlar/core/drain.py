@@ -119,13 +119,13 @@ class Drainer:
     async def spare_requests(self, lifecycle: GroupLifecycle, cause: str) -> bool:
         """For an external worker that holds its requests through a restart, and resumes all of them itself.
 
-        Returns False if no request has to stay there: none that a failover would fail, and none in quarantine.
-        Otherwise the other requests migrate here, and the caller has to leave the epoch alone.
+        Returns False if no request has to stay there: none that a failover would fail, and none that
+        `InFlight.is_kept_by_pod`. Otherwise the other requests migrate here, and the caller must not end the epoch.
         """
         async with self.lock:
             channel, dispatcher = self.groups.channels.get(lifecycle.group), self.dispatcher
             requests = dispatcher.requests_on(lifecycle.group, lifecycle.epoch)
-            free = [each for each in requests if self._survives_loss(each) and not each.is_quarantined]
+            free = [each for each in requests if self._survives_loss(each)]
             if channel is None or len(free) == len(requests):
                 return False
             going = [each for each in free if self._has_target(each) and self._may_leave_unjudged(each)]

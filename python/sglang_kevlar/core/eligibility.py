@@ -155,12 +155,12 @@ class Eligibility:
 
     def may_move(self, request: InFlight) -> bool:
         """Whether a request that has no output from its group yet can go to another one instead."""
-        return request.may_be_sent_again and self.may_migrate(request)
+        return request.may_be_sent_again and not request.is_kept_by_pod and self.may_migrate(request)
 
     def migrates_safely(self, request: InFlight) -> bool:
         """Whether a running request keeps its progress in a migration, and risks no error."""
         is_exact = self._channel_of(request).lifecycle.known.exact or not request.needs_exact_group
-        return is_exact and request.resumes_reliably and self.may_migrate(request)
+        return is_exact and request.resumes_reliably and not request.is_kept_by_pod and self.may_migrate(request)
 
     def supporting(self, request: InFlight, loads: Loads) -> Loads:
         """Those of ``loads`` to which a request may move by choice: they have its weights and its adapter, and support

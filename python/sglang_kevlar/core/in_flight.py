@@ -167,12 +167,14 @@ class InFlight(ABC):
     @property
     def pod_report(self) -> RequestReport | None:
         """What its worker says about the current attempt."""
-        return self.pod_reports.get(self.attempt)
+        attempt = self.entry.attempt
+        return self.pod_reports.get(attempt) if self.pod_reports and attempt is not None else None
 
     @property
-    def is_quarantined(self) -> bool:
-        """Of a request that is on a group: see `RequestReport.is_quarantined`."""
-        return self.pod_report is not None and self.pod_report.is_quarantined
+    def is_kept_by_pod(self) -> bool:
+        """Whether its worker has it in quarantine, or on a sibling. Only a fault or a drain then moves it."""
+        report = self.pod_report
+        return report is not None and (report.is_quarantined or report.lent_tokens is not None)
 
     @property
     def is_on_retry(self) -> bool:

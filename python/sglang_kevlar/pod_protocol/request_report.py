@@ -47,3 +47,5 @@ class RequestReport(msgspec.Struct, frozen=True, omit_defaults=True):
     is_suspect: bool = False
     #: Whether it may have taken down two servers. It then waits for its trial here, and no third one may get it.
     is_quarantined: bool = False
+    #: While a lender has it, and has not stalled: how many tokens it has generated on this server and its lenders.
+    lent_tokens: int | None = None

@@ -197,15 +197,19 @@ class Borrower(Borrowing, RequestHooks):
         """What our router is told. Servers that have gone whole quarantine no request by themselves, because nodes are
         often reclaimed together. The router's own count bounds a request that ends whole servers."""
         lenders = {incident.id for incident in self._suspected_of(request)}
-        if self._is_on_stalled_lender(request):
-            lenders.add((request.attempt.group, request.attempt.epoch))
+        attempt, lent_tokens = request.entry.attempt, None
+        if attempt is not None and (lender := self._source.table.groups.get(attempt.group)) is not None:
+            if lender.offer.is_stalled:
+                lenders.add((attempt.group, attempt.epoch))
+            else:
+                lent_tokens = request.delivered_tokens
         has_failed_here = self._has_failed_here(request)
         has_failed_elsewhere = self._has_failed_elsewhere(request)
         if has_failed_here:
             is_quarantined = bool(lenders) or has_failed_elsewhere
         else:
             is_quarantined = bool(lenders - self._gone_servers) and (len(lenders) > 1 or has_failed_elsewhere)
-        return RequestReport(has_failed_here or bool(lenders), is_quarantined)
+        return RequestReport(has_failed_here or bool(lenders), is_quarantined, lent_tokens)
 
     def _has_failed_here(self, request: InFlight) -> bool:
         """Whether the request may have caused a failure or the present stall of an own replica."""
@@ -217,11 +221,6 @@ class Borrower(Borrowing, RequestHooks):
         has_copies = request.call is not None and len(request.call.requests) > 1
         own_strikes = (strike for strike in entry.strikes if strike.incident.group not in self._source.table.groups)
         return any(strike.is_open if has_copies else strike.is_evidence for strike in own_strikes)
-
-    def _is_on_stalled_lender(self, request: InFlight) -> bool:
-        attempt = request.entry.attempt
-        lender = None if attempt is None else self._source.table.groups.get(attempt.group)
-        return lender is not None and lender.offer.is_stalled
 
     def _suspected_of(self, request: InFlight) -> list[Incident]:
         """The failures and stalls of lenders that the request, or another of its call, may have caused."""

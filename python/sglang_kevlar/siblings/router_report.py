@@ -56,7 +56,12 @@ def request_reports(
 
 
 def _merged(one: RequestReport, other: RequestReport) -> RequestReport:
-    return RequestReport(one.is_suspect or other.is_suspect, one.is_quarantined or other.is_quarantined)
+    lent = [each.lent_tokens for each in (one, other) if each.lent_tokens is not None]
+    return RequestReport(
+        is_suspect=one.is_suspect or other.is_suspect,
+        is_quarantined=one.is_quarantined or other.is_quarantined,
+        lent_tokens=sum(lent) if lent else None,
+    )
 
 
 class ReportedHolder(RequestHooks):

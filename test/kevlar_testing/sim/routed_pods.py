@@ -49,6 +49,11 @@ class Client:
         return tokens == [*range(1, self.tokens + 1)]
 
 
+def _load_of(pod: Pod) -> dict[str, int]:
+    running, queued = (0, 0) if pod.replica is None else (len(pod.replica.running), len(pod.replica.queued_at))
+    return {"num_running_reqs": running, "num_waiting_reqs": queued + pod.actor.count_held()}
+
+
 class _Connection:
     """The transport of one `ServerConnection`, and the pod's end of it."""
 
@@ -99,7 +104,7 @@ class _Connection:
         elif path in ("/ready", "/health_generate"):
             self._reply({}, 200 if pod.is_ready else 503)
         elif path == "/v1/loads":
-            self._reply({"loads": [], REPORT_FIELD: pod.siblings._report()})
+            self._reply({"loads": [_load_of(pod)], REPORT_FIELD: pod.siblings._report()})
         elif path in ("/server_info", "/model_info", "/openapi.json"):
             self._reply(INFO | {"paths": {"/kevlar/status": {}}})
         else:

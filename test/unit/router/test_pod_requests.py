@@ -69,3 +69,30 @@ async def test_a_pod_that_hangs_keeps_a_quarantined_request_only_for_the_hold_ti
         await asyncio.sleep(3)
         assert ours.tries == [1, 0]
         assert await result == RIGHT and ours.failovers == ["hang"] and ours.workers[1].attempts[0].is_suspect
+
+
+@pytest.mark.parametrize("stream", [True, False], ids=["streamed", "whole"])
+async def test_a_lent_request_moves_after_the_hang_timeout_without_progress(fleet, stream: bool) -> None:
+    async with fleet(are_siblings=True, hang_timeout=2.0) as ours:
+        result = await ours.begin(stream, tokens=300)
+        await report(ours, RequestReport(lent_tokens=5))
+        ours.workers[0].lose_replica()
+        await asyncio.sleep(1)
+        assert ours.tries == [1, 0]
+        assert await result == RIGHT and ours.failovers == ["report"]
+
+
+@pytest.mark.parametrize("said", [QUARANTINED, RequestReport(lent_tokens=0)], ids=["quarantined", "lent"])
+async def test_a_request_that_its_pod_keeps_is_not_taken_for_one_in_a_queue(fleet, said: RequestReport) -> None:
+    """A pod counts both as waiting, and a poll of its load may come before that of its readiness."""
+    async with fleet(are_siblings=True) as ours:
+        pod = ours.workers[0]
+        pod.hangs = True
+        result = ours.ask()
+        await eventually(lambda: pod.asked)
+        await report(ours, said)
+        pod.jobs[0].state, pod.hangs = "waiting", False
+        await asyncio.sleep(1)
+        assert ours.tries == [1, 0]
+        pod.sibling.requests.clear()
+        assert await result == RIGHT and ours.tries == [1, 1]

@@ -5,7 +5,8 @@ makes progress: its requests leave after seconds (`stall_watch`), and it is lost
 
 A worker that runs SGLang-Kevlar outlives its replicas, and says in ``/ready`` that it has none. It is then lost as soon
 as another worker serves. Until then its requests stay, because it has their KV. A request that the router cannot resume
-stays in any case, and keeps the epoch from ending. So does one that the worker has in quarantine (`pod_requests`).
+stays in any case, and keeps the epoch from ending. So does one that the worker has in quarantine, or that makes
+progress on one of its siblings (`pod_requests`).
 """
 
 from __future__ import annotations
@@ -151,7 +152,7 @@ class WorkerMonitor:
         #: Monotonic time of the last poll that was not refused, or at which new tokens had arrived.
         self._usable_at = clock.monotonic()
         self._usable_tokens = 0
-        self._pod_requests = PodRequests()
+        self._pod_requests = PodRequests(args)
         #: Monotonic time since which a verdict of `silence` has been put off for a quarantine; None if none is.
         self._deferred_since: float | None = None
 
@@ -406,6 +407,7 @@ class WorkerMonitor:
         lifecycle = self._worker.lifecycle
         if lifecycle.sibling is not None:  # the last report may be from before a lender's failure
             await self._poll_sibling_report()
+            self._note_requests(lifecycle, lifecycle.sibling)  # time runs out even if that poll has failed
         drainer = self._drainer()
         return drainer is not None and await drainer.spare_requests(lifecycle, cause)
 
@@ -521,9 +523,13 @@ class WorkerMonitor:
             if (channel := self.channel) is not None:
                 channel.place = dataclasses.replace(channel.place, host=self._worker.host)
             self._follow_ending(lifecycle, lifecycle.sibling)
-            reports, drainer = lifecycle.sibling.requests, self._drainer()
-            if drainer is not None and self._pod_requests.is_news(reports):
-                self._pod_requests.note(reports, drainer.dispatcher.requests_on(lifecycle.group, lifecycle.epoch))
+            self._note_requests(lifecycle, lifecycle.sibling)
+
+    def _note_requests(self, lifecycle: GroupLifecycle, report: SiblingReport) -> None:
+        drainer = self._drainer()
+        if drainer is not None and self._pod_requests.is_news(report):
+            requests = drainer.dispatcher.requests_on(lifecycle.group, lifecycle.epoch)
+            self._pod_requests.note(report, requests, clock.monotonic())
 
     async def _poll_sibling_report(self) -> None:
         """For a decision that cannot wait for the next poll."""

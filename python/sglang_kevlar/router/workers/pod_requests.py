@@ -4,21 +4,37 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
+from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.in_flight import InFlight
-from sglang_kevlar.pod_protocol.request_report import RequestReport, RouterAttempt
+from sglang_kevlar.pod_protocol.request_report import RouterAttempt
+from sglang_kevlar.pod_protocol.sibling_report import SiblingReport
+
+
+class _Progress(NamedTuple):
+    """Of a request that a sibling of its worker runs."""
+
+    tokens: int
+    #: monotonic time by which it must have more
+    due_at: float
 
 
 class PodRequests:
     """The requests on one epoch of a worker that runs SGLang-Kevlar."""
 
-    def __init__(self) -> None:
+    def __init__(self, args: KevlarArgs) -> None:
+        self._args = args
         self._key = secrets.token_bytes(16)
         #: whether the last report has named any request, of whichever router
         self._has_reports = False
         #: the wire ids of the requests that it has named as `RequestReport.is_quarantined`
         self.quarantined: set[str] = set()
+        #: of those that it has named as lent, by wire id
+        self._lent: dict[str, _Progress] = {}
 
     def header_line(self, request: InFlight) -> bytes:
         return RouterAttempt(self._secret_of(request), _has_failed_elsewhere(request)).header_line
@@ -26,22 +42,38 @@ class PodRequests:
     def _secret_of(self, request: InFlight) -> bytes:
         return hashlib.blake2b(request.attempt.wire_rid.encode(), key=self._key, digest_size=12).hexdigest().encode()
 
-    def is_news(self, reports: Mapping[str, RequestReport]) -> bool:
+    def is_news(self, of_pod: SiblingReport) -> bool:
         """False while nothing fails, so that a poll then visits no request."""
-        return self._has_reports or bool(reports)
+        return self._has_reports or bool(of_pod.requests)
 
-    def note(self, reports: Mapping[str, RequestReport], requests: Iterable[InFlight]) -> None:
-        """Give each of the worker's ``requests`` its part of `SiblingReport.requests`."""
-        self._has_reports = bool(reports)
+    def note(self, of_pod: SiblingReport, requests: Iterable[InFlight], now: float) -> None:
+        """Give each of the worker's ``requests`` its report. One that makes no progress does not count as lent."""
+        self._has_reports = bool(of_pod.requests)
         self.quarantined.clear()
+        lent_before, self._lent = self._lent, {}
         for request in requests:
-            report = reports.get(RouterAttempt(self._secret_of(request)).name)
+            attempt = request.attempt
+            report = of_pod.requests.get(RouterAttempt(self._secret_of(request)).name)
             if report is None:
-                request.pod_reports.pop(request.attempt, None)
+                request.pod_reports.pop(attempt, None)
                 continue
-            request.pod_reports[request.attempt] = report
             if report.is_quarantined:
-                self.quarantined.add(request.attempt.wire_rid)
+                self.quarantined.add(attempt.wire_rid)
+            if report.lent_tokens is not None:
+                # A stream that has begun shows its progress itself, whatever the worker says.
+                tokens = request.delivered_tokens or report.lent_tokens
+                progress = self._progress(request, tokens, lent_before.get(attempt.wire_rid), now)
+                self._lent[attempt.wire_rid] = progress
+                if now >= progress.due_at or of_pod.is_leaving:
+                    report = replace(report, lent_tokens=None)
+            request.pod_reports[attempt] = report
+
+    def _progress(self, request: InFlight, tokens: int, before: _Progress | None, now: float) -> _Progress:
+        """The limits are those of a worker that hangs. At first the sibling may have to prefill the whole context."""
+        if before is None:
+            context_tokens = request.entry.prompt_tokens + tokens
+            return _Progress(tokens, now + self._args.hang_timeout + self._args.hang_per_ktoken * context_tokens / 1000)
+        return before if tokens == before.tokens else _Progress(tokens, now + self._args.hang_timeout)
 
 
 def _has_failed_elsewhere(request: InFlight) -> bool:
