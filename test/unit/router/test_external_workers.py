@@ -482,6 +482,7 @@ async def test_embedding_is_retried_when_the_queue_is_full() -> None:
     one._worker_rids, one._wire_ids, one._own_runs = {}, WireIds(), {}
     one.lifecycle = SimpleNamespace(waiting_for_capacity=set())
     one.on_fault, one.tokens, one._labels = on_fault, 0, {}
+    one.attempt_header = lambda wire_rid: b""
     await one._embed(SimpleNamespace(rid="e", input_ids=[1]), {}, ClientRequest())
     assert got[-1].embeddings == [[0.5]]
 
