@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from sglang_kevlar.config import cli, command_help, flag_errors, given_flags
+from sglang_kevlar.config import cli, command_help, flag_errors, given_flags, secret_flags
 from sglang_kevlar.config.flag_table import FLAGS
 from sglang_kevlar.config.installation import EXIT_CONFIG
 from sglang_kevlar.config.start_summary import summary
@@ -172,4 +172,4 @@ def _run_standalone(flags: Sequence[str], why_relayed: str) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run(sys.argv[1:]))
+    sys.exit(run(secret_flags.restored(sys.argv[1:])))

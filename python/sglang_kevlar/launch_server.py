@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from sglang_kevlar.config import secret_flags
 from sglang_kevlar.runtime import engine_required
 
 if TYPE_CHECKING:
@@ -72,4 +73,4 @@ def run(argv: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run(sys.argv[1:]))
+    sys.exit(run(secret_flags.restored(sys.argv[1:])))

@@ -24,7 +24,7 @@ from sglang_kevlar.cluster.protocol import (
     decode,
     to_group,
 )
-from sglang_kevlar.config import flag_errors, given_flags, keys
+from sglang_kevlar.config import flag_errors, given_flags, keys, secret_flags
 from sglang_kevlar.config.addresses import MAX_FRONTENDS
 from sglang_kevlar.config.plan import EXIT_CONFIG, JoinArgs, KevlarArgs
 from sglang_kevlar.core import clock
@@ -180,4 +180,4 @@ def run(argv: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run(sys.argv[1:]))
+    sys.exit(run(secret_flags.restored(sys.argv[1:])))

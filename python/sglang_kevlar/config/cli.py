@@ -7,7 +7,6 @@ SGLang is imported only for --help-all, so that the launcher stays small. SGLang
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import sys
 from collections.abc import Collection, Mapping, Sequence
@@ -15,7 +14,7 @@ from typing import Any, Literal, NoReturn, get_args, get_origin
 
 import msgspec
 
-from sglang_kevlar.config import address_flags, api_keys, command_help, deleted_settings, drop_in
+from sglang_kevlar.config import address_flags, api_keys, command_help, deleted_settings, drop_in, secret_flags
 from sglang_kevlar.config.flag_table import FLAGS, KEY_ENVIRONMENT, VARIABLES, fleet_from_environment, from_environment
 from sglang_kevlar.config.plan import KevlarArgs
 
@@ -24,10 +23,6 @@ PROG = "python -m sglang_kevlar.launch_server"
 #: Each command that starts a server takes this flag out before it parses the others.
 DRY_RUN = "--dry-run"
 DRY_RUN_HELP = "Check the flags, say what would start, and exit. Fails if the launch would certainly be refused."
-#: The fields of SGLang's ``ServerArgs`` that hold keys.
-SECRET_FIELDS = ("api_key", "admin_api_key", "ssl_keyfile_password")
-#: Passes those flags to `runtime.stock`, as JSON. Other users can read a command line, but not an environment.
-STOCK_SECRETS_ENVIRONMENT = "SGLANG_KEVLAR_STOCK_SECRETS"
 
 HELP = command_help.CommandHelp(
     usage=f"{PROG} --model-path MODEL [flags]\n       sglang-kevlar serve {{MODEL | --demo}} [flags]",
@@ -194,19 +189,6 @@ def separate(argv: Sequence[str], options: Mapping[str, int]) -> tuple[list[str]
                     ours.append(argv[index])
         index += 1
     return ours, theirs
-
-
-def keys_as_variables(argv: Sequence[str]) -> tuple[list[str], dict[str, str]]:
-    """``argv`` without its API keys, and the variables that give them to a child process instead."""
-    flags = [*argv]
-    variables: dict[str, str] = {}
-    if "--config" in (word.partition("=")[0] for word in argv):
-        return flags, variables  # a key in the file yields to a flag, but not to a variable
-    for field, variable in api_keys.KEY_ENVIRONMENTS.items():
-        words, flags = separate(flags, {option(field): 1})
-        if words:
-            variables[variable] = words[-1].removeprefix(f"{option(field)}=")
-    return flags, variables
 
 
 #: Fields of ``KevlarArgs`` for which `runtime.launcher.prepare` chooses a value if the operator gave none.
@@ -391,8 +373,7 @@ def _warn_of_dropped_flags(ours: Sequence[str]) -> None:
 
 def exec_stock_server(argv: Sequence[str]) -> NoReturn:
     """Become `runtime.stock`. ``argv``: its arguments, with SGLang's flags under their canonical names."""
-    secrets, public = separate(argv, dict.fromkeys(map(option, SECRET_FIELDS), 1))
-    environment = {**os.environ, STOCK_SECRETS_ENVIRONMENT: json.dumps(secrets)}
+    public, secrets = secret_flags.hidden(argv)
     sys.stdout.flush()
     sys.stderr.flush()
-    os.execve(sys.executable, [sys.executable, "-m", "sglang_kevlar.runtime.stock", *public], environment)
+    os.execve(sys.executable, [sys.executable, "-m", "sglang_kevlar.runtime.stock", *public], os.environ | secrets)

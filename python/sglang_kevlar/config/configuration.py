@@ -16,6 +16,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from sglang_kevlar.config import secret_flags
+
 MAX_TEXT = 4096
 MAX_RANKS = 1024
 
@@ -108,5 +110,7 @@ def unequal(mine: Mapping[str, object], theirs: Mapping[str, object]) -> list[st
 
 
 def _both(name: str, mine: Mapping[str, object], theirs: Mapping[str, object]) -> str:
+    if name.startswith(SECRETS) or f"--{name.replace('_', '-')}" in secret_flags.OPTIONS:
+        return f"{name}: differs (its values are secret)"  # both hosts log this text
     here, there = (repr(values[name]) if name in values else "not set" for values in (mine, theirs))
     return f"{name}: {here} here, {there} there"

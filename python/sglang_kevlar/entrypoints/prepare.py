@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 
+from sglang_kevlar.config import secret_flags
 from sglang_kevlar.runtime.processes.process import die_with_parent, end_process
 
 if __name__ == "__main__":
@@ -16,7 +17,7 @@ from sglang_kevlar.runtime.launcher.prepare import main as run
 
 def main() -> None:
     gc.disable()  # this process is short-lived, so a collection would be wasted
-    end_process(run(sys.argv[1:], plugins))
+    end_process(run(secret_flags.restored(sys.argv[1:]), plugins))
 
 
 if __name__ == "__main__":

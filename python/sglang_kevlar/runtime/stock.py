@@ -9,21 +9,20 @@ SGLang also takes keys only as flags, which it gets here without their appearing
 
 from __future__ import annotations
 
-import json
 import os
 import runpy
 import sys
 from importlib.metadata import entry_points
 
 from sglang_cpu import torchvision_shim
-from sglang_kevlar.config import api_keys, cli, cuda_toolkit, flag_errors, given_flags
+from sglang_kevlar.config import api_keys, cli, cuda_toolkit, flag_errors, given_flags, secret_flags
 
 torchvision_shim.install()
 
 
 def with_keys(argv: list[str]) -> list[str]:
     """``argv`` with the keys from the environment. As in our server, a flag or the --config file takes precedence."""
-    argv = [*argv, *json.loads(os.environ.pop(cli.STOCK_SECRETS_ENVIRONMENT, "[]"))]
+    argv = secret_flags.restored(argv)
     for field in api_keys.SERVER_KEYS:
         key, flag = api_keys.from_environment(field), cli.option(field)
         if key and not given_flags.value(argv, flag):

@@ -19,6 +19,7 @@ from urllib.request import Request
 
 import psutil
 
+from sglang_kevlar.config import secret_flags
 from sglang_kevlar.runtime import launch_secret
 from sglang_kevlar.runtime.processes.port_probe import open_url
 
@@ -136,7 +137,8 @@ class Server(Launch):
         command = [sys.executable, "-m", "sglang_kevlar.launch_server", "--model-path", str(model)]
         command += ["--port", str(port), *default_flags, *flags]
         command += ["--stock"] if stock else ["--worker-groups", str(groups)]
-        super().__init__(command, log, variables)
+        command, secrets = secret_flags.hidden(command)
+        super().__init__(command, log, {**(variables or {}), **secrets})
 
     # ---- state
 

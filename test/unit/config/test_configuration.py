@@ -33,6 +33,12 @@ def test_only_given_and_agreed_values_must_be_equal(frontend, group, differing) 
     assert [text.partition(":")[0] for text in frontend.differences(group)] == differing
 
 
+@pytest.mark.parametrize("name", ["watermark_key", "watermark_config", "hicache_storage_backend_extra_config"])
+def test_a_difference_shows_no_secret(name: str) -> None:
+    (text,) = launch({name: "hunter1"}).differences(launch({name: "hunter2"}))
+    assert text.startswith(name) and "hunter" not in text
+
+
 def test_every_resolved_value_counts_for_a_node() -> None:
     node = msgspec.structs.replace(launch(attention_backend="fa4"), flags=None)
     assert launch(attention_backend="fa3").differences(node) == ["attention_backend: 'fa3' here, 'fa4' there"]

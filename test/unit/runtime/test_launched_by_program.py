@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import io
+import json
+import os
+import subprocess
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -14,14 +18,18 @@ from sglang_cpu import torchvision_shim
 torchvision_shim.install()
 
 from sglang.srt import plugins  # noqa: E402
+from sglang.srt import server_args as sglang_args  # noqa: E402
 from sglang.srt.server_args import ServerArgs, prepare_server_args  # noqa: E402
 
-from sglang_kevlar.config import cli  # noqa: E402
+from sglang_kevlar.config import cli, secret_flags  # noqa: E402
 from sglang_kevlar.launch_server import launch_server  # noqa: E402
 from sglang_kevlar.runtime.launcher import embedded  # noqa: E402
+from sglang_kevlar.runtime.processes.process import spawn  # noqa: E402
 from sglang_kevlar.runtime.processes.status import start_launcher  # noqa: E402
 from sglang_kevlar.serve_command import launch_flags  # noqa: E402
 from sglang_kevlar.upstream.server_args_flags import NoSuchFlagsError, flags_of  # noqa: E402
+
+SECRET_FIELDS = getattr(sglang_args, "SERVER_ARGS_SECRET_FIELD_NAMES", ("api_key", "ssl_keyfile_password"))
 
 
 @pytest.fixture(autouse=True)
@@ -73,9 +81,11 @@ def test_settings_are_checked_before_anything_starts(monkeypatch: pytest.MonkeyP
     assert health_url == "http://127.0.0.1:31234/health" and callback is None
 
 
-def test_the_launcher_gets_the_keys_as_variables_and_not_on_its_command_line() -> None:
+def test_the_launcher_gets_the_keys_as_variables_and_not_on_its_command_line(monkeypatch: pytest.MonkeyPatch) -> None:
     keys = ["--api-key=secret=1", "--admin-api-key", "secret2", "--worker-api-key=-secret3"]
-    launcher, status = start_launcher([*keys, "--worker-groups=-1"])
+    keys += ["--ssl-keyfile-password=secret4", "--watermark-config", '{"key": "secret5"}']
+    public = ["--config", "server.yaml", "--worker-groups=-1"]
+    launcher, status = start_launcher([*keys, *public])
     try:
         process = psutil.Process(launcher.pid)
         while not (environment := process.environ()):  # the kernel has not finished the exec
@@ -85,14 +95,21 @@ def test_the_launcher_gets_the_keys_as_variables_and_not_on_its_command_line() -
         launcher.kill()
         launcher.wait()
         status.close()
-    assert command_line[-1] == "--worker-groups=-1" and "secret" not in " ".join(command_line)
-    names = ("SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY", "SGLANG_KEVLAR_WORKER_API_KEY")
-    assert [environment[name] for name in names] == ["secret=1", "secret2", "-secret3"]
+    assert command_line[-3:] == public and "secret" not in " ".join(command_line)
+    monkeypatch.setenv(secret_flags.ENVIRONMENT, environment[secret_flags.ENVIRONMENT])
+    assert secret_flags.restored(public) == [*public, *keys]  # as flags, which override the file
+    assert secret_flags.ENVIRONMENT not in os.environ  # /server_info reports a frontend's variables
 
 
-def test_a_key_stays_a_flag_where_it_has_to_override_a_config_file() -> None:
-    flags = ["--config", "server.yaml", "--api-key=secret"]
-    assert cli.keys_as_variables(flags) == (flags, {})
+@pytest.mark.parametrize("field", sorted(SECRET_FIELDS))
+def test_no_flag_that_sglang_calls_secret_is_on_the_command_line_of_a_child(monkeypatch, field: str) -> None:
+    """The preparation and the launches of a multi-node replica are started in this way."""
+    popen = Mock(side_effect=InterruptedError)
+    monkeypatch.setattr(subprocess, "Popen", popen)
+    with pytest.raises(InterruptedError):
+        spawn("prepare", ["prepare", "--", cli.option(field), "secret", "--port=1"])
+    assert popen.call_args.args == (["prepare", "--", "--port=1"],)
+    assert json.loads(popen.call_args.kwargs["env"][secret_flags.ENVIRONMENT]) == [cli.option(field), "secret"]
 
 
 def test_server_that_cannot_start_reports_the_reason(capfd: pytest.CaptureFixture) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from sglang_kevlar.config import cli, flag_errors, given_flags
+from sglang_kevlar.config import cli, flag_errors, given_flags, secret_flags
 from sglang_kevlar.runtime import stock
 
 
@@ -22,7 +22,7 @@ def start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
     """Returns the command line of the process that ``--stock`` becomes, whose environment is then in effect."""
 
     def execve(path: str, command: list[str], environment: dict[str, str]) -> None:
-        monkeypatch.setenv(cli.STOCK_SECRETS_ENVIRONMENT, environment[cli.STOCK_SECRETS_ENVIRONMENT])
+        monkeypatch.setenv(secret_flags.ENVIRONMENT, environment.get(secret_flags.ENVIRONMENT, "[]"))
         raise ExecutedError(command)
 
     def start(flags: str, config: str = "") -> list[str]:

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import IO, NoReturn
 
+from sglang_kevlar.config import secret_flags
 from sglang_kevlar.core import clock
 from sglang_kevlar.runtime.processes.linux import (
     ProcessHandle,
@@ -231,10 +232,11 @@ def spawn(
     stderr: int | IO[bytes] | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> Child:
-    """Start ``command``.
+    """Start ``command``. If it has secret flags, the child must call `secret_flags.restored`.
 
     Call this only in a thread that outlives the child: the kernel kills the child when that thread exits.
     """
+    command, secrets = secret_flags.hidden(command)
     with blocking_reload_signals():
         popen = subprocess.Popen(
             command,
@@ -243,7 +245,7 @@ def spawn(
             stderr=stderr,
             pass_fds=pass_fds,
             start_new_session=True,
-            env={**(os.environ if environment is None else environment), PARENT_ENV: str(os.getpid())},
+            env={**(os.environ if environment is None else environment), **secrets, PARENT_ENV: str(os.getpid())},
         )
     return Child(name, popen.pid, popen.wait)
 

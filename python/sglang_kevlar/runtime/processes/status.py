@@ -13,7 +13,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from sglang_kevlar.config import cli
+from sglang_kevlar.config import secret_flags
 
 
 class StatusWriter:
@@ -65,14 +65,14 @@ class StatusReader:
 
 def start_launcher(flags: Sequence[str]) -> tuple[subprocess.Popen[bytes], StatusReader]:
     """Start a launcher that exits when this process does. Returns it with the reader of its status messages."""
-    flags, keys = cli.keys_as_variables(flags)  # other users of the host can read a command line
+    flags, secrets = secret_flags.hidden(flags)
     status = StatusReader()
     command = [sys.executable, "-m", "sglang_kevlar.entrypoints.launcher"]
     command += ["--owner-pid", str(os.getpid()), "--status-fd", str(status.writer), *flags]
     # It gets its own session, so that Ctrl-C reaches it at most once: through the handlers of
     # `runtime.launcher.embedded`.
     launcher = subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, env=os.environ | keys, pass_fds=[status.writer], start_new_session=True
+        command, stdin=subprocess.DEVNULL, env=os.environ | secrets, pass_fds=[status.writer], start_new_session=True
     )
     os.close(status.writer)
     return launcher, status

@@ -13,6 +13,7 @@ from typing import Any
 
 import aiohttp
 
+from sglang_kevlar.config import secret_flags
 from sglang_kevlar.config.api_keys import KEY_ENVIRONMENTS
 from sglang_kevlar.verify.launch import Launch
 from sglang_kevlar.verify.workers.options import Options
@@ -32,9 +33,10 @@ async def running_router(options: Options, proxy_urls: Sequence[str]) -> AsyncIt
         port = unused.getsockname()[1]
     command = [sys.executable, "-m", "sglang_kevlar.launch_router", *options.router_flags, *_FLAGS]
     command += ["--port", str(port), "--drain-timeout", "0", "--worker-urls", *proxy_urls]
+    command, secrets = secret_flags.hidden(command)
     with tempfile.TemporaryDirectory(prefix="kevlar-verify-") as folder:
         log = Path(folder, "router.log")
-        with Launch(command, log, {KEY_ENVIRONMENTS["api_key"]: options.api_key or ""}) as launch:
+        with Launch(command, log, {KEY_ENVIRONMENTS["api_key"]: options.api_key or "", **secrets}) as launch:
             async with aiohttp.ClientSession(
                 f"http://127.0.0.1:{port}",
                 connector=aiohttp.TCPConnector(force_close=True),
