@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hmac
 import logging
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -57,6 +58,13 @@ WRONG_ADMIN_KEY = Refusal(HTTPStatus.UNAUTHORIZED, "Unauthorized")
 WEB_PAGE = Refusal(
     HTTPStatus.FORBIDDEN, "Admin routes refuse calls from a web page. Use `sglang-kevlar ctl`, curl or a script."
 )
+REBOUND_PAGE = Refusal(
+    HTTPStatus.FORBIDDEN,
+    "Admin routes refuse calls that may come from a web page. From a program, send a key, or leave out the header "
+    "Accept-Language, or call the server by its IP address.",
+)
+#: Matches a ``Host`` that no DNS server resolves.
+_ADDRESS = re.compile(rb"(localhost|[0-9.]+|\[[0-9a-f:.]+\])(:[0-9]+)?", re.IGNORECASE)
 
 #: Below these paths, every method that may change state is an admin's. So a new route is closed from the start.
 _OWN_PREFIXES = ("/kevlar/", "/workers")
@@ -130,6 +138,9 @@ def refusal_of(need: Need, path: str, keys: Keys, headers: Mapping[bytes, bytes]
     """Why a call of an admin route is refused; None if the check of the API key is all that remains."""
     if is_from_web_page(headers):
         return WEB_PAGE
+    knows_key = any(sends(headers, key) for key in (keys.api_key, keys.admin_key, keys.secret))
+    if may_be_rebound_page(headers) and not knows_key:
+        return REBOUND_PAGE
     if keys.admin_key is not None:
         return None if sends(headers, keys.admin_key) else WRONG_ADMIN_KEY
     is_admin = keys.is_admin_key_optional or sends(headers, keys.secret)
@@ -149,6 +160,17 @@ def is_from_web_page(headers: Mapping[bytes, bytes]) -> bool:
     # PowerShell also calls itself Mozilla, but names no language.
     is_browser = headers.get(b"user-agent", b"").startswith(b"Mozilla/") and b"accept-language" in headers
     return is_browser or b"origin" in headers
+
+
+def may_be_rebound_page(headers: Mapping[bytes, bytes]) -> bool:
+    """Whether the request may be the GET of a page whose DNS name has been pointed at this server.
+
+    Such a page can pose as any program by its ``User-Agent``. But it cannot remove ``Accept-Language``, add a ``Sec-``
+    header as Node.js does, or hide its name in ``Host``.
+    """
+    may_be_browser = b"accept-language" in headers and b"sec-fetch-mode" not in headers
+    is_vouched_for = b"sec-fetch-site" in headers
+    return may_be_browser and not is_vouched_for and not _ADDRESS.fullmatch(headers.get(b"host", b""))
 
 
 def sends(headers: Mapping[bytes, bytes], key: str | None) -> bool:

@@ -87,6 +87,30 @@ def test_web_pages_are_told_from_programs(headers, is_refused):
     assert is_from_web_page({name.encode(): value.encode() for name, value in headers.items()}) is is_refused
 
 
+@pytest.mark.parametrize("agent", ["curl/8.5.0", "node", ""])
+@pytest.mark.parametrize("language", ["en", "*", ""])
+@pytest.mark.parametrize("host", ["other.example:30000", "127.0.0.1.other.example", "localhost.other.example"])
+async def test_a_rebound_page_is_refused_whatever_headers_it_sets(agent, language, host):
+    headers = {"user-agent": agent, "accept-language": language, "host": host, "authorization": "Bearer guess"}
+    keys = Keys(secret="secret", is_admin_key_optional=True)
+    paths = ("/flush", "/pause", "/workers", "/chat")
+    assert [await status_of(keys, path, "GET", **headers) for path in paths] == [403, 403, 403, 200]
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        pytest.param({"host": "router:30000"}, id="curl"),
+        pytest.param({"host": "router:30000", "accept-language": "*", "sec-fetch-mode": "cors"}, id="node"),
+        pytest.param({"host": "router:30000", "accept-language": "*", "authorization": "Bearer client"}, id="key"),
+        pytest.param({"host": "llm.example", "sec-fetch-site": "same-origin"} | BROWSER, id="own page"),
+        *({"host": host, "accept-language": "*"} for host in ("localhost:30000", "10.0.0.7", "[::1]:30000")),
+    ],
+)
+async def test_a_program_is_not_taken_for_a_rebound_page(headers):
+    assert await status_of(Keys(api_key="client", secret="secret"), "/flush", "GET", **headers) == 200
+
+
 def test_middleware_that_responds_directly_runs_after_the_key_check():
     """The router's relay is such a middleware. SGLang adds its check before our middleware."""
     app = FastAPI()
