@@ -22,6 +22,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.ticks import until_next
+from sglang_kevlar.http_common.access_log import shorten_stream_ids
 from sglang_kevlar.pod_protocol import handover
 
 logger = logging.getLogger(__name__)
@@ -82,6 +83,7 @@ class ExtraPort:
         """``marks``: keys to set in the ASGI scope of each request on this port. ``config``: uvicorn's settings,
         including the address if ``sockets`` is None."""
         self._sockets = sockets
+        shorten_stream_ids()
 
         async def marked(scope: Scope, receive: Receive, send: Send) -> None:
             scope.update(dict.fromkeys(marks, True))

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import logging
+from unittest.mock import AsyncMock
 
 import pytest
 
 from kevlar_testing.fakes.resumable_world import KEY, World, events, play, until
-from sglang_kevlar.streams.resumable.stream_id import new_stream_id, rid_of, shorten_in_access_log
+from sglang_kevlar.http_common.access_log import shorten_stream_ids
+from sglang_kevlar.http_common.admin_port import ExtraPort
+from sglang_kevlar.streams.resumable.stream_id import new_stream_id, rid_of
 
 SHARED = {"Authorization": "Bearer shared"}
 BODY = b'{"rid": "job-1", "text": "private"}'
@@ -58,12 +61,29 @@ def test_client_cannot_choose_the_id_of_a_new_stream() -> None:
     play(test)
 
 
-@pytest.mark.parametrize("path", ["/kevlar/requests/{}", "/api/kevlar/requests/{}/stream?from=3"])
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/kevlar/requests/{}",
+        "/api/kevlar/requests/{}/stream?from=3",
+        "/kevlar/requests/{0}/stream?last_event_id={0}:3.0",
+        "/generate?a=1&lastEventId={}%3A3.0",
+    ],
+)
 def test_access_log_shows_only_the_start_of_an_id(path: str) -> None:
     stream_id = new_stream_id()
-    shorten_in_access_log()
+    shorten_stream_ids()
     arguments = ("127.0.0.1:1", "GET", path.format(stream_id), "1.1", 200)
     record = logging.makeLogRecord({"msg": '%s - "%s %s HTTP/%s" %d', "args": arguments})
     assert logging.getLogger("uvicorn.access").filter(record)
     shortened = path.format(f"{stream_id[:6]}...")
     assert record.getMessage() == f'127.0.0.1:1 - "GET {shortened} HTTP/1.1" 200'
+
+
+def test_ports_without_resumable_streams_shorten_ids_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clients also reconnect to a router that relays, or that still waits for its first worker."""
+    access_log, stream_id = logging.getLogger("uvicorn.access"), new_stream_id()
+    monkeypatch.setattr(access_log, "filters", [])
+    ExtraPort(AsyncMock(), [], [], log_config=None)
+    record = logging.makeLogRecord({"msg": "%s", "args": (f"/kevlar/requests/{stream_id}",)})
+    assert access_log.filter(record) and stream_id not in record.getMessage()

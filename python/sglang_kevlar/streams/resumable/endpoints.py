@@ -10,13 +10,14 @@ from fastapi.responses import JSONResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from sglang_kevlar.core.failure import RefusedError
+from sglang_kevlar.http_common.access_log import shorten_stream_ids
 from sglang_kevlar.http_common.error_formats import own_refusal
 from sglang_kevlar.server.outcome import outcome_of
 from sglang_kevlar.streams.resumable.middleware import MAX_LOOKUPS, attachable, index_after, principal_of, response_from
 from sglang_kevlar.streams.resumable.registry import ResumableStreams
 from sglang_kevlar.streams.resumable.run import AlreadyAnsweredError, Run, SupersededError
 from sglang_kevlar.streams.resumable.sse import BadEventIdError, parse_position
-from sglang_kevlar.streams.resumable.stream_id import rid_of, shorten_in_access_log
+from sglang_kevlar.streams.resumable.stream_id import rid_of
 
 
 def install(app: FastAPI, runs: ResumableStreams) -> None:
@@ -44,7 +45,7 @@ def install(app: FastAPI, runs: ResumableStreams) -> None:
             runs, request, rid, lambda run: response_from(run, _index(run, request), request.headers)
         )
 
-    shorten_in_access_log()
+    shorten_stream_ids()
     app.add_api_route("/kevlar/requests/{rid}", state, methods=["GET"])
     app.add_api_route("/kevlar/requests/{rid}/stream", stream, methods=["GET"])
 
