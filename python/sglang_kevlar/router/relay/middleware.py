@@ -16,7 +16,7 @@ from sglang_kevlar.http_common.body_limit import BodyBudget, again, declared_len
 from sglang_kevlar.http_common.error_formats import refusal
 from sglang_kevlar.http_common.routing_hints import chosen_group, routing_key, routing_key_in
 from sglang_kevlar.observability.metrics import RelayReason
-from sglang_kevlar.router.relay import crash_guards, load_report, paths, worker_secrets
+from sglang_kevlar.router.relay import crash_guards, load_report, paths, version_constraint, worker_secrets
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.request import RelayJob
 from sglang_kevlar.router.relay.route_table import KEYLESS_PREFIXES, FindEndpoint, RouteKind, kind_of
@@ -129,14 +129,18 @@ class RelayMiddleware:
     def _job(
         self, scope: Scope, body: bytes, fields: object, reason: RelayReason, group: int | None = None
     ) -> RelayJob:
-        """``fields``: ``body``, parsed. Raises RefusedError for a request that is known to crash a worker."""
+        """``fields``: ``body``, parsed. Raises RefusedError for a request that would crash a worker, or whose version
+        constraint no worker would enforce."""
         request = HttpRequest.of(scope, body, fields)
         if request.path in crash_guards.PATHS:
             if (problem := crash_guards.problem(fields, self._vocab_size)) is not None:
                 raise RefusedError(400, problem)
             if crash_guards.repair(fields):
                 request.body = msgspec.json.encode(fields)
-        return RelayJob(request, reason, group=group)
+        if not version_constraint.has_constraint(request.fields):
+            return RelayJob(request, reason, group=group)
+        self._relay.enforcing_workers.require_one()
+        return RelayJob(request, reason, group=group, constraint=self._relay.enforcing_workers)
 
     async def _broadcast(self, request: HttpRequest, scope: Scope, receive: Receive, send: Send) -> None:
         if problems := await self._relay.to_all(request):

@@ -12,7 +12,7 @@ from typing import Any
 from sglang_kevlar.core.context_limits import ContextNeed
 from sglang_kevlar.core.dispatcher import owes_abort
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
-from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.in_flight import InFlight, WeightsConstraint
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.observability.metrics import RelayReason
@@ -41,6 +41,8 @@ class RelayJob:
     group: int | None = None
     #: whether it asks about limits, so that the worker with the longest context has to respond
     wants_largest: bool = False
+    #: None unless the request has a version constraint
+    constraint: WeightsConstraint | None = None
 
 
 class RelayedRequest(InFlight):
@@ -102,6 +104,10 @@ class RelayedRequest(InFlight):
     @property
     def adapter(self) -> str | None:
         return self._adapter
+
+    @property
+    def constraint(self) -> WeightsConstraint | None:
+        return self.job.constraint
 
     def context_need(self, full_tokens: int) -> ContextNeed:
         """The prompt may be much shorter than its estimate. A worker that is too small after all says so."""

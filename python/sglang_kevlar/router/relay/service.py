@@ -32,6 +32,7 @@ from sglang_kevlar.router.relay.request import RelayedRequest, RelayJob
 from sglang_kevlar.router.relay.resume import coverage, probe
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.relay.version_constraint import EnforcingWorkers
 from sglang_kevlar.router.relay.worker_client import WorkerClient, runs_model
 from sglang_kevlar.router.workers import own_trouble
 from sglang_kevlar.router.workers.adapters import adapter_of
@@ -78,6 +79,7 @@ class Relay(RequestHooks):
         self._metrics = metrics
         self.workers = workers
         self.limits = failover.groups.limits
+        self.enforcing_workers = EnforcingWorkers(failover.groups)
         #: If so, an empty table is an outage that requests wait out, as in a rollout that replaces all pods at once.
         self._expects_workers = args.service_discovery or bool(workers)
         budget = TranscriptBudget(args.relay_memory << 20)
@@ -148,7 +150,10 @@ class Relay(RequestHooks):
         if job.reason is None or not self._args.only_routes:
             if self.workers:
                 await self._failover.first_group()
-            if not (serving := self.serving()):
+            serving = self.serving()
+            if job.constraint is not None:
+                serving = [channel for channel in serving if job.constraint.accepts(channel.lifecycle)]
+            if not serving:
                 return await self._refuse(job, downstream, "no worker can be reached")
             bound_to = None if self._args.only_routes else serving[0].group
         response = ClientResponse(downstream, scope.get(client_connection.SCOPE_KEY))
