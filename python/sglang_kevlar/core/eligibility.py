@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 
+from sglang_kevlar.core.adapter_holders import holders_of
 from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.context_limits import ContextNeed, with_context
@@ -118,8 +119,8 @@ class Eligibility:
         request, unless there are none."""
         if (adapter := request.adapter) is None:
             return frozenset()
-        holders = (each.lifecycle for each in self.groups.channels.values() if adapter in each.lifecycle.adapters)
-        return frozenset(each.group for each in holders if _may_serve(each))
+        having = (each.lifecycle for each in self.groups.channels.values() if adapter in each.lifecycle.adapters)
+        return frozenset(holders_of(adapter, {each.group: each.adapters for each in having if _may_serve(each)}))
 
     def size_class(self, request: InFlight) -> Hashable:
         """Equal for requests that fit the same groups."""
@@ -172,7 +173,11 @@ class Eligibility:
             loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
         adapter = request.adapter
         if adapter is not None and adapter in self._channel_of(request).lifecycle.adapters:
-            loads = {group: load for group, load in loads.items() if adapter in load.lifecycle.adapters}
+            # A group that leaves still shows which files are the present ones.
+            holders = holders_of(
+                adapter, {each.group: each.lifecycle.adapters for each in self.groups.channels.values()}
+            )
+            loads = {group: load for group, load in loads.items() if group in holders}
         if not self.groups.limits.steps:
             return loads
         source = self._channel_of(request).lifecycle

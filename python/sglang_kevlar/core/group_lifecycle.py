@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.adapter_holders import KnownAdapter
 from sglang_kevlar.core.batch_sizes import BatchRules
 from sglang_kevlar.core.causes import STALL_SYMPTOMS, Suspicion, Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch
@@ -109,8 +110,8 @@ class GroupLifecycle:
         self.has_weight_daemons = False
         #: the type of the group's GPUs; empty on a CPU, and for an external worker
         self.gpu_name = ""
-        #: the LoRA adapters that an external worker is known to have; empty for other groups, which all have the same
-        self.adapters: set[str] = set()
+        #: the LoRA adapters that an external worker has listed; empty for other groups, which all have the same
+        self.adapters: dict[str, KnownAdapter] = {}
         #: None in the configured layout
         self.reduced: ReducedLayout | None = None
         #: the optional features that are switched off (`core.feature_switches`)

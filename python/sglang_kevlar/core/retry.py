@@ -76,7 +76,7 @@ class Retries:
         if fault.kind is FaultKind.UPDATED and has_followed_update:
             return Step.RESEND
         if fault.kind is FaultKind.NO_ADAPTER:
-            self.groups.channel(attempt.group).lifecycle.adapters.discard(request.adapter or "")
+            self.groups.channel(attempt.group).lifecycle.adapters.pop(request.adapter or "", None)
         has_failed_over = entry.redirects > entry.uncounted_migrations
         if fault.may_be_overload and (request.delivered_tokens or has_failed_over):
             fault = replace(fault, kind=FaultKind.QUEUE_FULL)  # it waits, where a few quick retries would end it

@@ -341,7 +341,7 @@ async def test_client_gets_the_refusal_of_an_adapter_that_no_worker_has(fleet, s
 
 @pytest.mark.slow
 async def test_evicted_adapter_still_counts_and_an_unloaded_one_costs_one_try(fleet) -> None:
-    async with fleet(info=LORA) as ours:
+    async with fleet(info=LORA | {"max_host_loras": 1}) as ours:
         await load_adapter(ours, 0, 1)
         ours.workers[0].evicted.add("a")
         ours.workers[0].adapters.add("b")
@@ -349,6 +349,16 @@ async def test_evicted_adapter_still_counts_and_an_unloaded_one_costs_one_try(fl
         assert [await ours.ask(tokens=2, adapter="a") for _ in range(4)] == [RIGHT] * 4 and ours.tries == [2, 2]
         ours.workers[0].adapters.remove("a")
         assert [await ours.ask(tokens=2, adapter="a") for _ in range(4)] == [RIGHT] * 4 and ours.tries == [3, 6]
+
+
+async def test_requests_follow_an_adapter_that_is_unloaded_and_then_loaded_on_another_worker(fleet) -> None:
+    async with fleet(info=LORA) as ours:
+        await load_adapter(ours, 0)
+        ours.workers[0].evicted.add("a")  # SGLang would load the old files again
+        ours.workers[0].adapters.add("b")
+        await eventually(lambda: "b" in known(ours, 0).lifecycle.adapters)
+        await load_adapter(ours, 1)
+        assert [await ours.ask(tokens=2, adapter="a") for _ in range(4)] == [RIGHT] * 4 and ours.tries == [0, 4]
 
 
 async def test_request_waits_for_the_only_worker_with_its_adapter_while_that_is_suspect(fleet) -> None:

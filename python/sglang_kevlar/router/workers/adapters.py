@@ -1,15 +1,13 @@
-"""Which LoRA adapters an external worker has, and which one a request needs. `core.eligibility` matches the two."""
+"""Which LoRA adapters an external worker has, and which one a request needs. `core.adapter_holders` matches them."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from sglang_kevlar.core.adapter_holders import KnownAdapter, follow_listing
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.server_info import ServerFacts
-
-#: So many of a worker's adapters are remembered although it no longer lists them.
-MAX_UNLISTED_ADAPTERS = 10_000
 
 
 def adapter_of(fields: Mapping[str, Any], served_names: Iterable[str]) -> str | None:
@@ -29,19 +27,16 @@ def adapter_of(fields: Mapping[str, Any], served_names: Iterable[str]) -> str | 
     return str(named) if named else None
 
 
-async def add_listed_adapters(known: set[str], http: WorkerHttp, facts: ServerFacts, timeout_s: float) -> None:
-    """Add the adapters in the worker's ``/v1/models`` to ``known``.
-
-    SGLang does not list an adapter that it has evicted, but loads it again for the next request. So only a refusal
-    shows that a worker has lost an adapter.
-    """
+async def add_listed_adapters(
+    known: dict[str, KnownAdapter], http: WorkerHttp, facts: ServerFacts, timeout_s: float
+) -> None:
+    """Update ``known`` from the worker's ``/v1/models``. Only a refusal shows that it cannot load an adapter again."""
     if not facts.info.get("enable_lora"):
         return
     try:
         _, models = await http.ask("/v1/models", seconds=timeout_s)
-        listed = {card["id"] for card in models["data"] if card.get("parent")}
+        listed = {card["id"]: str(card.get("root")) for card in models["data"] if card.get("parent")}
     except (OSError, LookupError, TypeError, AttributeError):
         return
-    if len(known) > len(listed) + MAX_UNLISTED_ADAPTERS:
-        known.clear()
-    known.update(listed)
+    limit = facts.info.get("max_host_loras") or facts.info.get("max_loaded_loras")  # its name before 1.0.2
+    follow_listing(known, listed, limit if isinstance(limit, int) else None)

@@ -19,6 +19,7 @@ import msgspec
 
 from sglang_kevlar.config.addresses import bracketed
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.adapter_holders import holders_of
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.placement import Cause, Demand
@@ -160,7 +161,7 @@ class PdPairs:
 
     def _partners_with_adapter(self, decode: GroupLifecycle, body: Mapping[str, Any]) -> set[GroupLifecycle]:
         adapter = adapter_of(body, (channel.server.served_name for channel in self._channels.values()))
-        return {each for each in decode.partners if each.serves and adapter in each.adapters}
+        return holders_of(adapter or "", {each: each.adapters for each in decode.partners if each.serves})
 
     @asynccontextmanager
     async def prompt(

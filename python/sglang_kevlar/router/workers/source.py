@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.adapter_holders import KnownAdapter
 from sglang_kevlar.core.drain import Drainer
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
@@ -65,7 +66,7 @@ class _Probed(NamedTuple):
 
     facts: ServerFacts
     model: ModelInfo
-    adapters: set[str]
+    adapters: dict[str, KnownAdapter]
     weights: Probe | None = None
 
 
@@ -225,7 +226,7 @@ class ExternalWorkers(GroupSource):
             facts = facts_of(info, schema)
             if g.needs_model_check:
                 await check_one_model(http, facts)
-            probed = _Probed(facts, await model_info(http, info), set())
+            probed = _Probed(facts, await model_info(http, info), {})
         except NotReadyError as why:
             if isinstance(why, NotAskedError):  # the check may have used up a proxy's rate limit
                 g.needs_shutdown_check = False
