@@ -54,6 +54,12 @@ def test_flag_with_several_values_and_choices_is_adopted() -> None:
     assert "x_proj" in choose({**info, "lora_target_modules": ["q_proj", "x_proj"]}, [], ServerArgs).unread.all
 
 
+def test_the_order_in_which_a_worker_reports_a_set_is_no_difference() -> None:
+    used = {"lora_target_modules": ["v_proj", "q_proj"], "lora_paths": ["a", "b"]}
+    assert not settings.changed(used, {"lora_target_modules": ["q_proj", "v_proj"]})
+    assert settings.changed(used, {"lora_target_modules": ["q_proj"], "lora_paths": ["b", "a"]}) == [*used]
+
+
 def test_the_operators_own_flags_and_the_models_path_are_not_compared_later() -> None:
     info = {"model_path": "org/m", "context_length": 5, "reasoning_parser": "qwen3", "tp_size": 2}
     assert choose(info, ["--context-length", "7"], ServerArgs).settings == {"reasoning_parser": "qwen3"}

@@ -136,7 +136,9 @@ class WorkerCompatibility:
     def _reload_if_agreed(self, workers: list[_Worker]) -> None:
         """Every serving worker differs from the router. If all differ in the same way, a rollout has ended."""
         used = self._used_settings
-        values, *others = ({name: each.info[name] for name in settings.changed(used, each.info)} for each in workers)
+        values, *others = (
+            {name: settings.value_of(each.info, name) for name in settings.changed(used, each.info)} for each in workers
+        )
         is_futile = any(settings.has_greedy_default(each.info, self.architectures) for each in workers)
         if self.reload is None or is_futile or any(other != values for other in others):
             return

@@ -71,6 +71,8 @@ LIMITS = frozenset(
 )
 #: These may differ between workers of one model. `server_info.ServerFacts.difference` compares the model itself.
 _MAY_DIFFER = frozenset({"model_path", "tokenizer_path", "revision", "weight_version", "lora_paths"})
+#: SGLang makes sets of these, which each process reports as a list in another order.
+_SETS = frozenset({"lora_target_modules"})
 _GREEDY_WITH_DFLY = frozenset({"HYV4ForCausalLM", "HYV4VLForConditionalGeneration"})
 #: The fields of ``/server_info`` that are not settings.
 _NO_SETTINGS = frozenset(
@@ -107,9 +109,15 @@ def to_compare(info: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
     return {name: info[name] for name in names if name in info and name not in _MAY_DIFFER}
 
 
+def value_of(settings: Mapping[str, Any], name: str) -> Any:
+    """A setting's value, in a form that is equal in all processes that have the same setting."""
+    value = settings[name]
+    return sorted(value, key=str) if name in _SETS and isinstance(value, list) else value
+
+
 def changed(used: Mapping[str, Any], info: Mapping[str, Any]) -> list[str]:
     """The settings in which a worker differs from the ``used`` values. Settings that its release lacks are skipped."""
-    names = [name for name, value in used.items() if name in info and info[name] != value]
+    names = [name for name in used if name in info and value_of(info, name) != value_of(used, name)]
     # Without the flag the name is the model's path, which may differ between hosts.
     return [name for name in names if name != "served_model_name" or info[name] != info.get("model_path")]
 
