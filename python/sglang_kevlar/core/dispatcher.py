@@ -619,7 +619,8 @@ class Dispatcher(Generic[RequestT]):
             request.refused_by |= {here}
         request.min_context_tokens = max(request.min_context_tokens, needs_tokens)
         larger_than = here.max_context_tokens if needs_tokens else 0
-        others = with_context(larger_than + 1, eligibility.supporting(request, eligibility.candidates(request)))
+        able = eligibility.supporting(request, eligibility.candidates(request), must_leave=bool(needs_tokens))
+        others = with_context(larger_than + 1, able)
         origin = eligibility.origin_of(request)
         if others:
             group = next(self.ranking(request, Cause.RETRY, others.values())).lifecycle.group

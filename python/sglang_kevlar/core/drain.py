@@ -95,8 +95,13 @@ class Drainer:
         if channel.handover is not None and not may_be_broken:
             return self._targets(going) if channel.handover.begin() else {}
         has_time = _has_time_left(lifecycle) or self.groups.is_borrowing()  # a borrowed group has no queue
-        targets = self._targets([each for each in going if has_time and each.entry.had_token])
-        return targets | {each: None for each in going if not (has_time and each.entry.had_token)}
+        planned = {each: None for each in going if each.entry.had_token and (has_time or self._risks_weights(each))}
+        return self._targets([*planned]) | {each: None for each in going if each not in planned}
+
+    def _risks_weights(self, request: InFlight) -> bool:
+        """Whether the hold queue could send a stream to weights that it must not move to by choice."""
+        candidates = self.dispatcher.eligibility.candidates(request)
+        return len(self.dispatcher.eligibility.without_doubtful_weights(request, candidates)) < len(candidates)
 
     @staticmethod
     def is_due(lifecycle: GroupLifecycle) -> bool:
@@ -128,7 +133,8 @@ class Drainer:
             free = [each for each in requests if self._survives_loss(each)]
             if channel is None or len(free) == len(requests):
                 return False
-            going = [each for each in free if self._has_target(each) and self._may_leave_unjudged(each)]
+            cleared = [each for each in free if self._may_leave_unjudged(each)]
+            going = [each for each in cleared if self._has_target(each, must_leave=True)]
             if going and not lifecycle.serves:
                 dispatcher.detector.on_relief(lifecycle.group, lifecycle.epoch, going, clock.monotonic())
                 self._migrate(channel, dict.fromkeys(going), cause, "report")
@@ -216,8 +222,9 @@ class Drainer:
             dispatcher.relocate(request, Cause.FAILOVER, targets[request])
         dispatcher.pump()
 
-    def _has_target(self, request: InFlight) -> bool:
-        return bool(self.dispatcher.eligibility.supporting(request, self.dispatcher.eligibility.candidates(request)))
+    def _has_target(self, request: InFlight, must_leave: bool = False) -> bool:
+        eligibility = self.dispatcher.eligibility
+        return bool(eligibility.supporting(request, eligibility.candidates(request), must_leave))
 
     def _can_migrate(self, request: InFlight) -> bool:
         return request.migrates_without_loss and self.dispatcher.eligibility.may_migrate(request)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.adapter_holders import holders_of
 from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.connected_groups import ConnectedGroups
@@ -163,12 +164,14 @@ class Eligibility:
         is_exact = self._channel_of(request).lifecycle.known.exact or not request.needs_exact_group
         return is_exact and request.resumes_reliably and not request.is_kept_by_pod and self.may_migrate(request)
 
-    def supporting(self, request: InFlight, loads: Loads) -> Loads:
+    def supporting(self, request: InFlight, loads: Loads, must_leave: bool = False) -> Loads:
         """Those of ``loads`` to which a request may move by choice: they have its weights and its adapter, and support
-        its context or all that its group does."""
+        its context or all that its group does. ``must_leave``: its group cannot finish it, however healthy it looks."""
         if len(request.refused_by) >= MAX_REFUSALS:
             return {}
         loads = self._without_closed(_with_weights_of_call(request, _with_its_weights(request, loads)))
+        if not must_leave:
+            loads = self.without_doubtful_weights(request, loads)
         if request.refused_by:
             loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
         adapter = request.adapter
@@ -182,6 +185,22 @@ class Eligibility:
             return loads
         source = self._channel_of(request).lifecycle
         return with_context(min(self._context_need(request).preferred, source.max_context_tokens), loads)
+
+    def without_doubtful_weights(self, request: InFlight, loads: Loads) -> Loads:
+        """Those of ``loads`` that are known to have a stream's weights and adapter files; all, if it cannot finish on
+        the group that it runs on, or has just left."""
+        needed = request.needed_weights
+        if needed is None or request.target_compares_weights:
+            return loads
+        home = self._channel_of(request).lifecycle if request.entry.had_token else self.origin_of(request)
+        if home is None or not _can_finish_streams(home):
+            return loads
+
+        def is_certain(target: GroupLifecycle) -> bool:
+            is_equal = request.adapter is None and needed.compare(target.identity) is Match.EQUAL
+            return target is home or is_equal or _have_compared_files(home, target)
+
+        return {group: load for group, load in loads.items() if is_certain(load.lifecycle)}
 
     def able_to_take(self, request: InFlight, loads: Sequence[GroupLoad]) -> list[GroupLoad]:
         """Those of ``loads`` that could run a request in place of its group."""
@@ -214,6 +233,20 @@ class Eligibility:
 def _may_serve(lifecycle: GroupLifecycle) -> bool:
     is_only_suspect = lifecycle.is_up_to_date and bool(lifecycle.suspicions) and not lifecycle.is_cordoned
     return lifecycle.known.worker_type != "prefill" and (lifecycle.serves or is_only_suspect)
+
+
+def _can_finish_streams(lifecycle: GroupLifecycle) -> bool:
+    """A stall, corruption and the end of a drain's grace period count as a crash. A removal or a shutdown does not."""
+    is_drain_due = any(migrates_at <= clock.monotonic() for migrates_at in lifecycle.known.drains.values())
+    is_stuck = lifecycle.is_stalled or lifecycle.held_up
+    return lifecycle.is_up_to_date and not (is_stuck or is_drain_due or lifecycle.is_updating_weights)
+
+
+def _have_compared_files(one: GroupLifecycle, other: GroupLifecycle) -> bool:
+    """Whether the groups are known to be equal without a probe: both are this server's, or one holds the other's KV."""
+    if one.sibling is not None and other.sibling is not None:
+        return one.sibling.holder == other.sibling.server
+    return one.known.is_supervised and other.known.is_supervised
 
 
 def _can_replace(target: Channel, source: Channel) -> bool:

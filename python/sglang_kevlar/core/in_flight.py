@@ -218,6 +218,11 @@ class InFlight(ABC):
         return self.identity if self.delivered_tokens and not self.entry.spans_update else None
 
     @property
+    def target_compares_weights(self) -> bool:
+        """Whether a group that is to resume it compares the files of the weights and the adapter, and may refuse."""
+        return False
+
+    @property
     def constraint(self) -> WeightsConstraint | None:
         return None if self.call is None else self.call.constraint
 

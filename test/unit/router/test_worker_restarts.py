@@ -209,6 +209,53 @@ async def test_probe_of_a_worker_that_joins_decides_about_a_failover_to_it(fleet
             assert await stream == RIGHT and marks == [expected]
 
 
+@pytest.mark.parametrize(
+    ("shifts", "adapter", "tries"),
+    [([0.0], None, [1, 1]), ([0.5], None, [1, 0]), ([0.5, 0.0], None, [1, 0, 1]), ([0.0], "a", [1, 0])],
+    ids=["equal", "fine-tune", "both", "adapter"],
+)
+async def test_stream_of_a_removed_worker_moves_only_to_equal_weights(fleet, shifts, adapter, tries) -> None:
+    async with fleet(1 + len(shifts), LORA) as ours:
+        for group, shift in enumerate(shifts, start=1):
+            ours.workers[group].logprob_shift = shift
+            await restart(ours, group)
+        await load_adapter(ours, *range(len(tries)))
+        marks = marks_of_responses(ours)
+        stream = await ours.begin(adapter=adapter)
+        ours.workers[0].hangs = True
+        ours.registry.leave(known(ours, 0))
+        await ours.failover.drainer.migrate_away(0)
+        ours.workers[0].hangs = False
+        assert await stream == RIGHT and ours.tries == tries and marks == [set()]
+
+
+@pytest.mark.parametrize(("are_siblings", "tries"), [(False, [1, 0]), (True, [1, 1])])
+async def test_worker_that_shuts_down_hands_an_adapters_stream_only_to_its_sibling(fleet, are_siblings, tries) -> None:
+    async with fleet(2, LORA, are_siblings=are_siblings) as ours:
+        await load_adapter(ours, 0, 1)
+        stream = await ours.begin(tokens=10_000, adapter="a")
+        ours.workers[0].ends = True
+        await eventually(lambda: ours.serving == [1])
+        ours.registry.leave(known(ours, 0))
+        if are_siblings:
+            await eventually(lambda: ours.tries == tries)
+        else:
+            assert await ours.failover.drainer.migrate_away(0) == 1 and ours.tries == tries
+        stream.cancel()
+
+
+async def test_stream_moves_to_unknown_weights_when_the_grace_period_of_a_drain_ends(fleet) -> None:
+    async with fleet() as ours:
+        ours.workers[1].logprob_shift = 0.5
+        await restart(ours, 1)
+        marks = marks_of_responses(ours)
+        stream = await ours.begin()
+        ours.workers[0].hangs = True
+        drain(ours, 0, 0.0)
+        await ours.failover.drainer.migrate_away(0)
+        assert await stream == RIGHT and ours.tries == [1, 1] and marks == [{"unknown_weights"}]
+
+
 async def test_worker_that_a_trainer_drives_is_probed_only_while_clients_generate(fleet, monkeypatch) -> None:
     monkeypatch.setattr(weights_probe, "POLL_INTERVAL_S", 0.01)
     async with fleet() as ours:

@@ -126,6 +126,10 @@ class RelayedRequest(InFlight):
         return self.has_record and self.stream is not None and self.stream.settings.all_write_records()
 
     @property
+    def target_compares_weights(self) -> bool:
+        return self.resumes_from_record
+
+    @property
     def migrates_without_loss(self) -> bool:
         needs_stored_response = self.job.http.fields.get("previous_response_id")  # which only its worker has
         if needs_stored_response or self.has_linked_media:
