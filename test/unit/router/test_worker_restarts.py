@@ -321,6 +321,33 @@ async def test_start_of_a_worker_shows_an_update_of_the_others_that_had_no_versi
         stream.cancel()
 
 
+async def test_update_without_a_version_is_found_after_its_pause(fleet, monkeypatch) -> None:
+    monkeypatch.setattr(weights_probe, "POLL_INTERVAL_S", 0.001)
+    async with fleet() as ours:
+        stream, paused = await ours.begin(tokens=10_000), ours.workers[1]
+        paused.paused = paused.unready = True
+        await eventually(lambda: known(ours, 1).probe_due_at < math.inf)
+        assert paused.weights_probes == weights_probe.RUNS
+        paused.logprob_shift = 3.0
+        paused.paused = paused.unready = False
+        await eventually(lambda: known(ours, 0).lifecycle.identity.differs_from(known(ours, 1).lifecycle.identity))
+        await ours.workers[0].die()
+        assert "weights on which it began" in (await stream).message and ours.tries == [1, 0]
+
+
+async def test_probe_expires_only_on_a_worker_that_generates_and_its_stream_continues(fleet, monkeypatch) -> None:
+    for name in ("POLL_INTERVAL_S", "MIN_INTERVAL_S", "RENEWAL_INTERVAL_S"):
+        monkeypatch.setattr(weights_probe, name, 0.001)
+    async with fleet() as ours:
+        busy, idle = ours.workers
+        known(ours, 0).probe_due_at = known(ours, 1).probe_due_at = math.inf  # the other's start may have asked for one
+        stream = await ours.begin(tokens=10_000)
+        busy.logprob_shift = 3.0
+        await eventually(lambda: known(ours, 0).lifecycle.identity.differs_from(known(ours, 1).lifecycle.identity))
+        assert idle.weights_probes == weights_probe.RUNS and not stream.done()
+        stream.cancel()
+
+
 async def test_probe_that_may_be_crashing_its_worker_is_given_up(fleet) -> None:
     async with fleet() as ours:
         worker = ours.workers[0]

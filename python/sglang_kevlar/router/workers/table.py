@@ -86,6 +86,8 @@ class ExternalWorker(KnownGroup):
         self.weights = WeightsHistory()
         #: How its weights differ from the others' since its restart; None if they do not.
         self.difference: Difference | None = None
+        #: When `weights_probe` last saw it paused (monotonic time).
+        self.paused_at = -math.inf
         #: For `weights_probe`: when its last probe began, and when the next may (monotonic time; infinite if none is
         #: due). And how many probes in a row have lost their connection, and how many were aborted or got a 5xx.
         self.probed_at = -math.inf

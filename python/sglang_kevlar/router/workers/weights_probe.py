@@ -1,5 +1,8 @@
 """Takes the fingerprint of an external worker's weights (`core.weights_identity.Probe`), when it joins or changes.
 
+An update without a version changes nothing that a poll shows. So a probe is also renewed after a pause, and at
+intervals while the worker generates. Until then the earlier probe stays valid.
+
 A probe is a request like any other, and a trainer expects none while it flushes the cache or has released the GPU's
 memory. So a worker that may be in a trainer's hands is probed only while clients generate through this router,
 and one that can release its memory only while they generate on that very worker.
@@ -38,7 +41,7 @@ JOIN_TIMEOUT_S = 3.0
 TIMEOUT_S = 60.0
 #: how often to check whether a probe that is due may begin
 POLL_INTERVAL_S = 0.25
-#: the least time between two later probes of a worker, and between two that nothing but another worker's start asks for
+#: the least time between two later probes of a worker, and between two that no change or pause asks for
 MIN_INTERVAL_S = 5.0
 RENEWAL_INTERVAL_S = 60.0
 #: A worker is not probed any more once so many probes in a row have lost their connection: they may be crashing it.
@@ -61,7 +64,6 @@ class WeightsProbes:
     def __init__(self, channels: Callable[[], Iterable[WorkerChannel]]) -> None:
         """``channels``: returns those of the workers that are ready."""
         self._channels = channels
-        self._has_work = asyncio.Event()
         self._running: dict[ExternalWorker, asyncio.Task[None]] = {}
 
     async def at_join(self, worker: ExternalWorker, http: WorkerHttp, facts: ServerFacts) -> Probe | None:
@@ -76,24 +78,21 @@ class WeightsProbes:
         return None
 
     def on_joined(self, worker: ExternalWorker) -> None:
-        """Renew the probes of the others: an update without a version changes nothing that a poll shows."""
+        """Renew the probes of the others, also of idle ones."""
         worker.probed_at = clock.monotonic()
         for channel in self._channels():
             other = _worker_of(channel)
             is_recent = worker.probed_at - other.probed_at < MIN_INTERVAL_S
             if other.lifecycle.identity.probe is not None and not is_recent:
                 other.probe_due_at = min(other.probe_due_at, other.probed_at + RENEWAL_INTERVAL_S)
-        self._has_work.set()
 
     def on_changed(self, worker: ExternalWorker) -> None:
         worker.probe_due_at = -math.inf
         worker.failed_probes = 0
-        self._has_work.set()
 
     async def run(self) -> NoReturn:
         try:
             while True:
-                await self._has_work.wait()
                 await asyncio.sleep(POLL_INTERVAL_S)
                 self._begin_due_probes()
         finally:
@@ -103,12 +102,14 @@ class WeightsProbes:
     def _begin_due_probes(self) -> None:
         channels = [*self._channels()]
         workers = {_worker_of(channel): channel for channel in channels}
-        if not self._running and all(worker.probe_due_at == math.inf for worker in workers):
-            self._has_work.clear()
-        elif any(channel.generates for channel in channels):
+        for worker, channel in workers.items():
+            if channel.may_be_paused:
+                worker.paused_at = clock.monotonic()
+                self.on_changed(worker)
+        if any(channel.generates for channel in channels):
             for worker, channel in workers.items():
-                is_due = worker.probe_due_at <= clock.monotonic() and worker not in self._running
-                if is_due and channel.lifecycle.serves and _is_awake(channel):
+                is_due = worker.probe_due_at <= clock.monotonic() or (len(workers) > 1 and _is_expired(channel))
+                if is_due and worker not in self._running and channel.lifecycle.serves and _is_awake(channel):
                     self._running[worker] = asyncio.get_running_loop().create_task(self._probe(worker, channel))
 
     async def _probe(self, worker: ExternalWorker, channel: WorkerChannel) -> None:
@@ -117,7 +118,8 @@ class WeightsProbes:
         try:
             with suppress(NotNowError, OSError), channel.probing():
                 probe = await _take(worker, channel.http, channel.server, TIMEOUT_S, lambda: _is_awake(channel))
-                if lifecycle.is_ready and not lifecycle.has_changed_weights_since(began_at):
+                is_overtaken = lifecycle.has_changed_weights_since(began_at) or worker.paused_at > began_at
+                if lifecycle.is_ready and not is_overtaken:
                     worker.probe_due_at = math.inf
                     _record(channel, probe)
             await asyncio.sleep(MIN_INTERVAL_S)
@@ -137,7 +139,14 @@ def _may_sleep(facts: ServerFacts) -> bool:
 
 def _is_awake(channel: WorkerChannel) -> bool:
     """No poll shows that a worker has released its memory, and a client's request may only wait there in a pause."""
-    return not _may_sleep(channel.server) or (channel.generates and not channel.may_be_paused)
+    return not channel.may_be_paused and (channel.generates or not _may_sleep(channel.server))
+
+
+def _is_expired(channel: WorkerChannel) -> bool:
+    """Only while clients generate on the worker: a probe would make a trainer's flush of an idle one fail."""
+    worker = _worker_of(channel)
+    is_old = clock.monotonic() - worker.probed_at >= RENEWAL_INTERVAL_S
+    return is_old and channel.generates and channel.lifecycle.identity.probe is not None and not worker.failed_probes
 
 
 def _record(channel: WorkerChannel, probe: Probe | None) -> None:
