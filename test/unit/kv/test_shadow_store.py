@@ -70,8 +70,10 @@ def test_store_works_without_huge_pages(monkeypatch):
     assert holds(store, names("a", 3)) == 3
 
 
+@pytest.mark.parametrize("part_blocks", [1, 2, 3])
 @pytest.mark.parametrize("damaged", [0, 1, 2])
-def test_block_damaged_in_transit_is_dropped_with_its_successors(damaged):
+def test_block_damaged_in_transit_is_dropped_with_its_successors(monkeypatch, damaged, part_blocks):
+    monkeypatch.setattr(store_module, "PART_BYTES", part_blocks * BLOCK)
     store = ShadowStore(8, BLOCK)
     keys = names("a", 3)
     data = np.stack([content(key) for key in keys])
@@ -81,6 +83,19 @@ def test_block_damaged_in_transit_is_dropped_with_its_successors(damaged):
         store.put(sent, data)
     assert len(store) == damaged == holds(store, keys)
     assert put(store, keys) == [] and holds(store, keys) == 3
+
+
+def test_the_parts_of_a_large_parcel_are_written_at_the_same_time(monkeypatch):
+    monkeypatch.setattr(store_module, "PART_BYTES", BLOCK)
+    all_are_writing, checksums = threading.Barrier(4, timeout=30), store_module.checksums
+
+    def checksums_of_part(blocks):
+        all_are_writing.wait()
+        return checksums(blocks)
+
+    monkeypatch.setattr(store_module, "checksums", checksums_of_part)
+    store, keys = ShadowStore(8, BLOCK), names("a", 4)
+    assert put(store, keys) == [] and holds(store, keys) == 4
 
 
 def test_running_requests_are_listed_longest_first_with_their_tokens():

@@ -55,6 +55,23 @@ def test_blocks_arrive_intact_and_shared_blocks_are_sent_once(world):
     eventually(lambda: store.live(other[0]) == 0)
 
 
+def test_a_large_parcel_is_acknowledged_before_the_store_takes_the_next(world, monkeypatch):
+    """Otherwise the source waits until the store has emptied the window, and then the store waits for the source."""
+    monkeypatch.setattr(server_module, "ACKNOWLEDGE_BYTES", LAYOUT.block_bytes)
+    store, source = world.store(), world.source()
+    source.to(store).linked()
+    (session,), put, acknowledged = store.server._sessions.values(), store.store.put, []
+
+    def put_when_parcels_wait(*arguments):
+        eventually(lambda: source.sender._sent_sequence >= 3)
+        acknowledged.append(session.acknowledgements)
+        return put(*arguments)
+
+    monkeypatch.setattr(store.store, "put", put_when_parcels_wait)
+    source.send(sequence(1, 20))
+    assert acknowledged[0] == 0 < acknowledged[2]
+
+
 @pytest.mark.parametrize(("window_blocks", "parcels"), [(1000, 1), (4 * 16, 3)])
 def test_the_new_blocks_of_a_batch_share_parcels(world, monkeypatch, window_blocks, parcels):
     """A parcel takes a quarter of the window at most."""

@@ -46,6 +46,8 @@ logger = logging.getLogger(__name__)
 MAX_REPORTED_KEYS = 1 << 17
 #: messages received from one port before other work is done
 MAX_BURST_MESSAGES = 256
+#: So much KV is acknowledged at once, so that its source refills the window while the store empties it.
+ACKNOWLEDGE_BYTES = 4 << 20
 #: concurrent sources; a new session beyond this replaces the oldest
 MAX_SESSIONS = 64
 #: how often the thread checks its timers
@@ -123,6 +125,7 @@ class ShadowServer:
         #: by the connection that has opened each
         self._sessions: dict[_Peer, _Session] = {}
         self._timers_run_at = 0.0
+        self._unacknowledged_bytes = 0
         self._stopping = False
         self._thread = threading.Thread(target=self._run, name="kevlar-shadow-server", daemon=True)
 
@@ -165,6 +168,8 @@ class ShadowServer:
                     self._counters.rejected_frames += 1
                 # Free the payload now rather than when the next message arrives.
                 del frames
+                if self._unacknowledged_bytes >= ACKNOWLEDGE_BYTES:
+                    self._acknowledge()
         self._acknowledge()
         self._run_timers()
 
@@ -310,6 +315,7 @@ class ShadowServer:
             session.clears = self._store.clears
         session.running.update([run.request for run in parcel.runs if run.request is not None])
         session.gone += self._store.put(parcel, data, session.name)
+        self._unacknowledged_bytes += size
 
     def _check_runs(self, parcel: ParcelMessage) -> None:
         keys, tokens, width = parcel.keys, parcel.tokens, self._layout.block_tokens * array("q").itemsize
@@ -332,6 +338,7 @@ class ShadowServer:
         self._send(sender, ResyncMessage(session=session.hello.session, reason=reason))
 
     def _acknowledge(self) -> None:
+        self._unacknowledged_bytes = 0
         dropped = self._store.take_dropped()
         for sender, session in list(self._sessions.items()):
             if session.clears not in (None, self._store.clears):

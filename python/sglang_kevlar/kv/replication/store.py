@@ -13,6 +13,7 @@ import os
 import threading
 from array import array
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import numpy as np
@@ -25,7 +26,9 @@ from sglang_kevlar.kv.transport import TransportError, checksum, checksums, dige
 from sglang_kevlar.runtime.processes import linux
 
 #: KV that is written with one hold of the lock, for which a lookup may have to wait; at least one block
-WRITE_BYTES = 2 << 20
+WRITE_BYTES = 8 << 20
+#: Threads write it in parts of this size. One thread fills new pages at about 1 GB/s, and a prefill produces 5 GB/s.
+PART_BYTES = 2 << 20
 #: likewise for the memory that is given back, in bytes and in blocks; after a flush every call waits for one such batch
 RELEASE_BYTES, RELEASE_BLOCKS = 8 << 20, 512
 
@@ -124,6 +127,7 @@ class ShadowStore(Store):
         #: the same memory; a slice of this is cheaper to make than a row of the array
         self._bytes = memoryview(memory)
         self._lock = threading.Lock()
+        self._writers = ThreadPoolExecutor(max(1, WRITE_BYTES // PART_BYTES), "kevlar-shadow-write")
         #: keys of evicted or damaged blocks, not yet reported to the sources
         self._dropped: list[bytes] = []
         #: damaged or flushed blocks that stay until no later block of their sequence is pinned
@@ -234,18 +238,32 @@ class ShadowStore(Store):
         return new
 
     def _write(self, parcel: ParcelMessage, data: np.ndarray, new: dict[int, int]) -> None:
-        """Copy blocks into the slots that `_add` has returned, in one call that releases the GIL."""
+        """Copy blocks into the slots that `_add` has returned, and verify them."""
         slots, positions = sorted(new, key=new.__getitem__), sorted(new.values())
+        step = max(1, PART_BYTES // data.shape[1])
+        parts = [(slots[at : at + step], positions[at : at + step]) for at in range(0, len(slots), step)]
+        others = [self._writers.submit(self._write_part, parcel, data, *part) for part in parts[1:]]
+        are_intact = self._write_part(parcel, data, *parts[0])
+        for other in others:
+            are_intact += other.result()
+        if not all(are_intact):
+            for unverified in reversed(positions[are_intact.index(False) :]):
+                self._index.remove(parcel.keys[unverified])
+            raise DamagedBlockError(f"a block of parcel {parcel.sequence} has a wrong checksum or digest")
+
+    def _write_part(
+        self, parcel: ParcelMessage, data: np.ndarray, slots: list[int], positions: list[int]
+    ) -> list[bool]:
+        """Copy in one call that releases the GIL. Returns whether each block is intact."""
         first, last = positions[0], positions[-1]
         self.memory[slots] = data[first : last + 1] if last - first + 1 == len(slots) else data[positions]
         # Verify the copy rather than the window, which the source could still modify.
         size = self.memory.shape[1]
         blocks = [self._bytes[slot * size : (slot + 1) * size] for slot in slots]
-        for count, (at, block, found) in enumerate(zip(positions, blocks, checksums(blocks), strict=True)):
-            if found != parcel.checksums[at] or (parcel.digests and digest(block) != parcel.digests[at]):
-                for unverified in reversed(positions[count:]):
-                    self._index.remove(parcel.keys[unverified])
-                raise DamagedBlockError(f"a block of parcel {parcel.sequence} has a wrong checksum or digest")
+        return [
+            found == parcel.checksums[at] and (not parcel.digests or digest(block) == parcel.digests[at])
+            for at, block, found in zip(positions, blocks, checksums(blocks), strict=True)
+        ]
 
     def newest(self, count: int) -> list[bytes]:
         """Keys of the ``count`` most recently added blocks, or of all if there are fewer."""
