@@ -57,7 +57,7 @@ def test_requests_resume_exactly_without_the_overlap_schedule(models: Path) -> N
 WAITS = ("slots_are_not_kept", "rows_are_not_kept", "copies_run_beside_passes", "writes_are_not_waited_for")
 
 
-@pytest.mark.parametrize("fault", WAITS)
+@pytest.mark.parametrize("fault", [*WAITS, pytest.param("uploads_are_not_waited_for", marks=pytest.mark.slow)])
 def test_a_missing_stream_sync_is_reported_with_its_source_file(models: Path, fault: str) -> None:
     result = on_simulated_gpu("migrated_requests", str(models / "llama-bf16"), fault)
     assert "and nothing orders them" in result["unordered"]

@@ -72,6 +72,18 @@ def writes_are_not_waited_for() -> None:
     PoolRows.write = deaf  # type: ignore[method-assign]
 
 
+def uploads_are_not_waited_for() -> None:
+    """The forward stream writes blocks into the pool that have not reached the device yet."""
+
+    def upload(self: Any, host: torch.Tensor, device: torch.device) -> torch.Tensor:
+        with torch.cuda.stream(self._to_device):
+            data = host.pin_memory().to(device, non_blocking=True)
+        data.record_stream(self._stream)
+        return data
+
+    PoolRows._upload = upload  # type: ignore[method-assign]
+
+
 def checkpoints_are_copied_beside_passes() -> None:
     """Rows are copied in the order of the forward passes, and states and windows are not."""
     init = Checkpoints.__init__

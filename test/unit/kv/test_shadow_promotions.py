@@ -437,6 +437,13 @@ class FullPool(World):
         return "".join(name for name, each in found if self.lookups.cached_blocks(array("q", each), (None, None)) == 2)
 
 
+@pytest.mark.parametrize(("pool_tokens", "pinned_bytes"), [(1 << 20, 2 * promotion_queue.ROUND_BYTES), (16, 0)])
+def test_memory_for_two_rounds_is_pinned_before_a_failover_unless_the_pool_is_tiny(pool_tokens, pinned_bytes) -> None:
+    rows = Mock(bytes_of=lambda tokens: tokens << 17, capacity_tokens=pool_tokens)
+    Promoter(Mock(), rows, 16, None, Mock(), Mock(), True, ShadowCounters()).pin_memory()
+    assert sum(rows.bytes_of(call.args[0] * call.args[1]) for call in rows.host_blocks.call_args_list) == pinned_bytes
+
+
 class IdleReplica(FullPool):
     """Its pool has space for 12 blocks, and the prefix of an own request in the first two."""
 

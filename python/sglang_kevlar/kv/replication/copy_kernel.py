@@ -15,8 +15,8 @@ import torch
 
 #: The kernel copies words of this size.
 WORD_BYTES = 8
-#: thread blocks; the kernel's default of 2 is meant for the speed of PCIe
-BLOCK_QUOTA = 32
+#: thread blocks; the kernel's default of 2 is meant for the speed of PCIe, and an H200 gains nothing from more
+BLOCK_QUOTA = 256
 #: A single warp copies a row of all buffers. So larger rows, such as pages and states, are given to it in pieces.
 MAX_PIECE_BYTES = 4096
 

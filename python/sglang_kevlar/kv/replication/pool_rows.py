@@ -79,8 +79,8 @@ class _ByBuffer:
 
 
 @cache
-def _stream_to_host(forward: Any) -> Any:
-    """One for all parts. torch hands out the streams of a small pool in turn, so a new one may be ``forward``."""
+def _copy_stream(forward: Any, direction: str) -> Any:
+    """One for each direction. torch hands out the streams of a small pool in turn, so a new one may be ``forward``."""
     stream = torch.cuda.Stream(forward.device)
     return torch.cuda.Stream(forward.device) if stream.cuda_stream == forward.cuda_stream else stream
 
@@ -110,7 +110,8 @@ class PoolRows:
             CopyKernel(kernel, self.buffers, self.row_slots) if kernel and CopyKernel.fits(self.buffers) else None
         )
         self._stream = stream
-        self._to_host = None if stream is None else _stream_to_host(stream)
+        self._to_host = None if stream is None else _copy_stream(stream, "to host")
+        self._to_device = None if stream is None else _copy_stream(stream, "to device")
         self.capacity_tokens = description.capacity_tokens
         #: for each buffer: the type of its values; None if they are packed, or a draft model's, which may be stale
         self._dtypes = [None if part.is_draft else part.dtype for part in description.parts for _ in part.buffers]
@@ -167,12 +168,20 @@ class PoolRows:
             torch.from_numpy(np.require(blocks, requirements=["C", "W"])) if isinstance(blocks, np.ndarray) else blocks
         )
         block_tokens = host.shape[1] // sum(self._unit_bytes) * self._unit_slots
+        data = host if self._stream is None else self._upload(host, slots.device)
         with self._in_forward_order(slots):
-            data = host if self._stream is None else host.pin_memory().to(slots.device, non_blocking=True)
             self._copier().write(slots, data, block_tokens, skip)
         if self._stream is not None:
             # Later work on the scheduler's stream must see these slots written.
             torch.cuda.current_stream().wait_stream(self._stream)
+
+    def _upload(self, host: torch.Tensor, device: torch.device) -> torch.Tensor:
+        """The copy runs beside the forward pass that is under way. Later passes wait for it."""
+        with torch.cuda.stream(self._to_device):
+            data = host.pin_memory().to(device, non_blocking=True)
+        self._stream.wait_stream(self._to_device)
+        data.record_stream(self._stream)
+        return data
 
     def host_blocks(self, count: int, block_tokens: int) -> torch.Tensor:
         """Memory for blocks that `write` need not pin again. Any thread may call this."""

@@ -15,6 +15,7 @@ import torch
 from sglang.srt.mem_cache.base_prefix_cache import MatchPrefixParams
 from sglang.srt.mem_cache.radix_cache import RadixKey
 
+from sglang_cpu import cgroups
 from sglang_kevlar.core import clock
 from sglang_kevlar.kv.common.insertion import insert_copies
 from sglang_kevlar.kv.common.keys import checkpoint_keys
@@ -25,6 +26,7 @@ from sglang_kevlar.kv.replication.lookup import PromoteReq
 from sglang_kevlar.kv.replication.payoff import Payoff
 from sglang_kevlar.kv.replication.pool_rows import PoolRows
 from sglang_kevlar.kv.replication.promotion_audit import Auditor
+from sglang_kevlar.kv.replication.promotion_queue import ROUND_BYTES
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
 from sglang_kevlar.worker.collectives import min_over_ranks
 
@@ -34,10 +36,10 @@ if TYPE_CHECKING:
     from sglang_kevlar.kv.replication.checkpoints import Checkpoints
     from sglang_kevlar.kv.replication.description import Description
 
-#: bytes written to the pool at once
-WRITE_BYTES = 64 << 20
-#: One thread copies and verifies about 3 GB/s.
-STAGING_THREADS = 4
+#: Bytes that one thread stages, and that are written to the pool at once. Equal pieces can reuse pinned memory.
+WRITE_BYTES = 32 << 20
+#: One thread copies and verifies about 3 GB/s. A quarter of the cores is left to the scheduler and the frontend.
+STAGING_THREADS = min(12, max(4, cgroups.cores() * 3 // 4))
 #: share of an active group's pool that stays free for its own requests when KV is promoted ahead
 RESERVED_SHARE = 0.5
 
@@ -127,6 +129,12 @@ class Promoter:
         """All parts of a context."""
         return self.rows.description if self.checkpoints is None else self.checkpoints.description
 
+    def pin_memory(self) -> None:
+        """Fill torch's cache of pinned memory for two rounds. In a failover, pinning would take longer than copying."""
+        round_bytes = min(ROUND_BYTES, self.rows.bytes_of(self.rows.capacity_tokens))
+        pieces = 2 * round_bytes // self.rows.bytes_of(self._piece_blocks * self._block)
+        _ = [self.rows.host_blocks(self._piece_blocks, self._block) for _ in range(pieces)]
+
     def follow_speeds(self) -> None:
         """A collective call, after `Payoff.checked` has changed. All ranks need the same checkpoint interval."""
         if self.checkpoints is not None:
@@ -191,14 +199,13 @@ class Promoter:
     def _copy(self, source: CommonBlocks, keys: Sequence[bytes], memory: torch.Tensor | None = None) -> _Copy:
         """A collective call. Without ``memory``, each thread pins its own."""
         reserved = source.reserve(keys)
-        each = min(self._piece_blocks, math.ceil(len(keys) / STAGING_THREADS))
 
         def copy(first: int) -> _Piece:
-            count = min(each, len(reserved.slots) - first)
+            count = min(self._piece_blocks, len(reserved.slots) - first)
             blocks = self.rows.host_blocks(count, self._block) if memory is None else memory[first : first + count]
             return _Piece(blocks, source.copy(reserved, first, blocks.numpy()), clock.monotonic())
 
-        firsts = range(0, len(reserved.slots), each)
+        firsts = range(0, len(reserved.slots), self._piece_blocks)
         return _Copy(source, reserved, [self._threads.submit(copy, first) for first in firsts])
 
     def _finish_in_order(self, stagings: Sequence[_Staging]) -> int:

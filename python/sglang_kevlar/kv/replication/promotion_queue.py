@@ -19,9 +19,9 @@ from sglang_kevlar.kv.replication.lookup import Lookups, PromoteReq, PromoteRoun
 
 #: So much KV is promoted within a step, which takes less time than waiting for the next one.
 INLINE_BYTES = 16 << 20
-#: Of each rank. Two rounds are in pinned memory at a time, and one delays a decode step by 13 ms at 20 GB/s. A round
+#: Of each rank. That is one piece for each staging thread, and two rounds are in pinned memory at a time. A round
 #: may exceed this by one checkpoint and its rows, because a checkpoint enters the radix tree whole.
-ROUND_BYTES = 256 << 20
+ROUND_BYTES = 384 << 20
 #: the most rounds within one step, for queued requests; the rest of their KV is recomputed if they start in that step
 MAX_STEP_ROUNDS = 32
 
