@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import pickle
 from typing import Any
 
@@ -24,6 +25,10 @@ def codec(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> st
     return request.param
 
 
+#: From Python 3.12 on, code in C has a recursion limit of its own, of up to 10,000.
+TOO_DEEP = 20_000
+
+
 def deep(levels: int) -> Any:
     value: Any = 1
     for _ in range(levels):
@@ -37,7 +42,7 @@ def deep(levels: int) -> Any:
         ({"max_new_tokens": 5.5}, "sampling_params.max_new_tokens: Expected `int | null`"),
         ({"regex": 5}, "sampling_params.regex"),
         ({"logit_bias": {"1": "much"}}, "sampling_params.logit_bias"),
-        ({"custom_params": deep(5000)}, "nested too deeply"),
+        ({"custom_params": deep(TOO_DEEP)}, "nested too deeply"),
         ({"max_new_tokens": None, "min_new_tokens": 2**40}, "sampling_params.min_new_tokens"),
         ({"stop": "\ud800"}, "surrogate"),
     ],
@@ -55,14 +60,20 @@ def test_an_accepted_request_can_be_sent_from_a_deeper_call_stack(codec: str) ->
     def send(deeper: int) -> None:
         send(deeper - 1) if deeper else pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
 
-    for levels in range(300, 1000):
-        message = tokenized("mine", [1], sampling_params=SamplingParams(custom_params=deep(levels)))
+    def nested(levels: int) -> Any:
+        return tokenized("mine", [1], sampling_params=SamplingParams(custom_params=deep(levels)))
+
+    def is_refused(levels: int) -> bool:
         try:
-            check_request(message)
+            check_request(nested(levels))
         except InvalidRequestError:
-            break
-        send(deeper=20)
-    assert 300 < levels < 999
+            return True
+        return False
+
+    deepest = bisect.bisect_left(range(TOO_DEEP), True, key=is_refused) - 1
+    assert 300 <= deepest < TOO_DEEP - 1
+    message = nested(deepest)
+    send(deeper=20)
 
 
 @pytest.mark.parametrize(
@@ -133,4 +144,4 @@ def test_control_requests_are_validated_too(codec: str) -> None:
         with pytest.raises(InvalidRequestError, match="pinned: Expected `bool"):
             check_message(wrong)
     with pytest.raises(InvalidRequestError, match="nested too deeply"):
-        check_message(LoadLoRAAdapterReqInput(lora_name="a", lora_path="/p", pinned=deep(5000)))
+        check_message(LoadLoRAAdapterReqInput(lora_name="a", lora_path="/p", pinned=deep(TOO_DEEP)))

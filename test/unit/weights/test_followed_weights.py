@@ -144,7 +144,8 @@ async def test_silent_frontend_is_assumed_to_need_the_old_weights(
     manager, weights = SimpleNamespace(is_pause=False), SimpleNamespace(rolling=SimpleNamespace(progress=lambda: None))
     all_of_them = SharedPortFrontends(SimpleNamespace(frontends=3), Paths(str(tmp_path)), manager, weights, None)
     assert await all_of_them.have_all_catch_up() == InUse(0, set()), "the requests of both have ended"
-    silent = await asyncio.start_unix_server(lambda reader, writer: asyncio.sleep(9), Paths(str(tmp_path), 1).calls)
+    writers = []  # one that is garbage collected would close its connection
+    silent = await asyncio.start_unix_server(lambda _, writer: writers.append(writer), Paths(str(tmp_path), 1).calls)
     answer = await all_of_them.have_all_catch_up()
     assert answer.old_requests == 1 and answer.runs_on(0) and answer.runs_on(7)
     silent.close()
