@@ -305,7 +305,7 @@ async def test_a_stream_with_a_url_stays_on_a_pod_that_restarts_its_replica():
     proceed = asyncio.Event()
     async with fleet(Pod(GENERATED, 20, proceed), Pod(GENERATED)) as (ours, (_, second)):
         response = await ours.begin("/generate", LINKED).until(lambda got: len(got.events) == 20)
-        assert await ours.relay._failover.drainer.spare_unresumable(ours.workers[0].lifecycle, "it has no replica")
+        assert await ours.relay._failover.drainer.spare_requests(ours.workers[0].lifecycle, "it has no replica")
         proceed.set()
         assert (await response.end()).body == b"".join(GENERATED)
     assert not resumes(second)
