@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
 """One pod loses its rank, and cannot reload for a while. What do clients see, with SGLang's pods and with ours?
 
-    python benchmark/extra/fleet.py [--quick] [--routers smg ours siblings] [--faults kill crash] [--outage 90]
+    python benchmark/extra/fleet.py [--quick] [--routers smg ours siblings both] [--faults kill crash]
 
 smg: two SGLang servers stand behind one smg, and two of ours with --fleet on behind another.
 ours: two of ours stand behind SGLang-Kevlar's router, once in each mode.
 siblings: three SGLang servers, and three of ours with --siblings and a cluster key, stand behind smg and behind
 HAProxy, beside one server with two local replicas. Each replica also runs two streams with long contexts.
+both: the same three siblings stand behind smg and behind SGLang-Kevlar's router, so one fault hits the streams of both.
 
 The routers of a run get the same requests at the same time, and no client retries. The engines are paced. It needs
 haproxy, and smg in $KEVLAR_ROUTERS or in .venv/routers.
@@ -227,7 +228,20 @@ def with_siblings(stack: contextlib.ExitStack, args: argparse.Namespace, folder:
     return Deployment(routers, [sglang[0], siblings[0], local], long_streams)
 
 
-DEPLOYMENTS = {"smg": behind_smg, "ours": behind_ours, "siblings": with_siblings}
+def behind_both(stack: contextlib.ExitStack, args: argparse.Namespace, folder: Path) -> Deployment:
+    env = {**PACE, keys.ENVIRONMENT: keys.generate()}
+    siblings = stack.enter_context(running_siblings(3, args.model, folder, env=env))
+    for pod in siblings:
+        wait_for_kv_holder(pod.server)
+    urls = [pod.url for pod in siblings]
+    policy = ("--policy", "round_robin")  # so that the victim has a long stream of each router
+    smg = stack.enter_context(other_router("smg", urls, folder / "smg", *policy))
+    ours = stack.enter_context(Server(None, folder / "router", "--router-mode", "relay", *policy, behind=urls))
+    routers = {"siblings, smg": smg, "siblings, our router": ours.url}
+    return Deployment(routers, siblings[:1], dict.fromkeys(routers, 3))
+
+
+DEPLOYMENTS = {"smg": behind_smg, "ours": behind_ours, "siblings": with_siblings, "both": behind_both}
 
 
 def measure(args: argparse.Namespace, deployment: Deployment, fault: str) -> list[list[object]]:
