@@ -108,6 +108,18 @@ def test_without_siblings_the_failure_of_a_canary_gives_503_after_two_crashes(fa
     play_fleet(scenario, router=NO_RETRIES, has_siblings=False)
 
 
+@pytest.mark.parametrize("steps", [8, 30, 60])
+@pytest.mark.parametrize("is_stream", [True, False], ids=["streamed", "whole"])
+def test_a_pod_that_aborts_after_some_decode_steps_of_any_request_blames_none(steps: int, is_stream: bool) -> None:
+    async def scenario(fleet: Fleet) -> None:
+        faulty, *_ = await start(fleet)
+        break_pod(faulty, Poison("aborts", survives=steps))
+        fleet.send(request := fleet.new_request(1000, PROMPT_TOKENS, is_stream=is_stream), faulty)
+        assert (await end_of(fleet, request)).error in ("no_group", "") and not has_refused_poison(faulty)
+
+    play_fleet(scenario, router=NO_RETRIES, has_siblings=False)
+
+
 def test_a_stream_that_has_begun_outlives_the_first_failure_of_a_canary() -> None:
     """No router could retry it, and the fault may end, as in safe mode."""
 

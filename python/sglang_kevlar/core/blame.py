@@ -329,6 +329,15 @@ class PoisonDetector:
         """For how long a request that needs a trial ran before a failure, after it had resumed."""
         return max((strike.run_s for strike in self._trial_strikes(request)[1:]), default=0.0)
 
+    def longest_run_tokens(self, request: InFlight) -> int:
+        """How many tokens a suspect may have generated after a resume, before a failure."""
+        strikes = self._trial_strikes(request)
+        if all(strike.is_before_token for strike in strikes):
+            return 0
+        gaps = [abs(after.tokens - before.tokens) for before, after in pairwise(strikes)]
+        longest = max(gaps, default=min(strikes[0].tokens, CLEAN_TOKENS))
+        return longest + max(strike.max_unreported_tokens for strike in strikes)
+
     def may_be_relieved(self, request: InFlight, stall: Stall) -> bool:
         """Whether a request may leave a stalled group. A suspect stays: it would stall the next group too.
 

@@ -5,7 +5,8 @@ before a suspect whose next failure could get it refused (`core.proof`). `server
 
 A canary is of the suspect's type, and as long as the longest prompt that has run well on this server, so it serves for
 any suspect. It is no longer, because many poison requests crash by their length alone. A canary of that length would
-crash too and acquit them, and the router would take them to every server.
+crash too and acquit them, and the router would take them to every server. It decodes as far as its suspects did between
+two failures, and its prompt gives way to that output.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from sglang_kevlar.core.in_flight import InFlight
 
 #: the limits of a canary's prompt; suspects wait for its prefill
 MIN_PROMPT_TOKENS, MAX_PROMPT_TOKENS = 2, 4096
-OUTPUT_TOKENS = 4
+#: the limits of its output
+MIN_OUTPUT_TOKENS, MAX_OUTPUT_TOKENS = 4, 1024
 
 
 class Canary(NamedTuple):
@@ -33,17 +35,24 @@ class Canaries:
         self.running: dict[EpochId, Canary] = {}
         #: by group: the epoch of the last canary that has passed, and when that was sent
         self._passed: dict[int, tuple[int, float]] = {}
-        #: the length of the next canary
-        self.prompt_tokens = MIN_PROMPT_TOKENS
+        #: the longest that have run well
+        self._prompt_tokens = 0
+        self._context_tokens = 0
+
+    def lengths(self, decode_steps: int) -> tuple[int, int]:
+        """The prompt and output tokens of a canary for a fault that may take so many steps."""
+        output_tokens = min(decode_steps + MIN_OUTPUT_TOKENS, MAX_OUTPUT_TOKENS)
+        prompt_tokens = min(self._prompt_tokens, self._context_tokens - output_tokens, MAX_PROMPT_TOKENS)
+        return max(prompt_tokens, MIN_PROMPT_TOKENS), output_tokens
 
     def on_success(self, request: InFlight) -> None:
         entry = request.entry
-        tokens = min(entry.prompt_tokens - entry.cached_tokens, entry.context_tokens - OUTPUT_TOKENS, MAX_PROMPT_TOKENS)
-        self.prompt_tokens = max(self.prompt_tokens, tokens)
+        self._prompt_tokens = max(self._prompt_tokens, entry.prompt_tokens - entry.cached_tokens)
+        self._context_tokens = max(self._context_tokens, entry.context_tokens)
 
     def before_strike(self, request: InFlight) -> None:
-        """A request that has come further than a canary would, without any failure, shows a harmless length too."""
-        if not request.entry.strikes and request.delivered_tokens > OUTPUT_TOKENS:
+        """A request that has decoded for some steps, without any failure, shows a harmless length too."""
+        if not request.entry.strikes and request.delivered_tokens > MIN_OUTPUT_TOKENS:
             self.on_success(request)
 
     def on_passed(self, epoch_id: EpochId) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sglang.srt.managers.io_struct import AbortReq, TokenizedGenerateReqInput
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.canaries import OUTPUT_TOKENS, Canaries, Canary
+from sglang_kevlar.core.canaries import Canaries, Canary
 from sglang_kevlar.core.finish_reasons import is_poison
 from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.interfaces import RequestHooks
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: A replica that has kept a canary waiting for this long, and has served other requests meanwhile, has passed too.
+#: A replica has passed too if it still serves when a canary has taken this much longer than its suspects ran.
 MAX_QUEUED_S = 10.0
 
 
@@ -31,6 +31,7 @@ class _Sent(NamedTuple):
     channel: Channel
     #: `Channel.received` at that time
     received: int
+    timeout_s: float
 
 
 class CanarySender(RequestHooks):
@@ -46,12 +47,12 @@ class CanarySender(RequestHooks):
         self._send_due()  # ahead of the held requests
 
     async def poll(self) -> None:
-        for rid, (channel, received) in list(self._sent.items()):
+        for rid, (channel, received, timeout_s) in list(self._sent.items()):
             if (canary := self._canaries.running.get((channel.group, channel.epoch))) is None:
                 del self._sent[rid]
                 continue
             is_serving_others = channel.received > received and channel.lifecycle.serves
-            is_overdue = clock.monotonic() - canary.sent_at > MAX_QUEUED_S
+            is_overdue = clock.monotonic() - canary.sent_at > timeout_s
             if is_overdue and is_serving_others and not channel.lifecycle.suspicions:
                 self._groups.send(channel, AbortReq(rid=rid))
                 self._pass(rid)
@@ -85,12 +86,15 @@ class CanarySender(RequestHooks):
     def _send(self, channel: Channel, suspects: list[SglangRequest]) -> None:
         # With the frontend's mark its outputs come back here. The suffix exempts it from --max-queued-requests.
         rid = f"{self._mark}kevlar-canary-{secrets.token_hex(8)}{MIGRATED_SUFFIX}"
-        prompt = array("q", [1]) * self._canaries.prompt_tokens
-        message = request_like(suspects[0].message, rid, prompt, OUTPUT_TOKENS)
+        detector = self._dispatcher.detector
+        prompt_tokens, output_tokens = self._canaries.lengths(max(map(detector.longest_run_tokens, suspects)))
+        prompt = array("q", [1]) * prompt_tokens
+        message = request_like(suspects[0].message, rid, prompt, output_tokens)
         if isinstance(message, TokenizedGenerateReqInput):
             message.cache_salt = rid  # cached KV would spare it the prefill
         logger.info("A canary of %d tokens runs on %s, before any suspect does.", len(prompt), channel.lifecycle)
-        self._sent[rid] = _Sent(channel, channel.received)
+        timeout_s = MAX_QUEUED_S + max(map(detector.longest_run_s, suspects))
+        self._sent[rid] = _Sent(channel, channel.received, timeout_s)
         self._canaries.running[channel.group, channel.epoch] = Canary(suspects, clock.monotonic())
         try:
             self._groups.send(channel, message)
