@@ -22,6 +22,8 @@ MANIFESTS = (
     "docker/kubernetes/router-token-mode/kustomization.yaml",
     "docker/kubernetes/several-nodes/leader-worker-set.yaml",
     "docker/kubernetes/siblings/deployment.yaml",
+    "docker/kubernetes/siblings/pods.yaml",
+    "docker/kubernetes/siblings/router.yaml",
     "docker/kustomize/kustomization.yaml",
     "tools/cluster/manifests/router/servers.yaml",
 )

@@ -42,14 +42,22 @@ ROUTER = {
     "auth": {"existingSecret": "kevlar-router", "requireApiKey": False},
     "router": {"workers": {"selector": {"app": "sglang"}}},
 }
+SIBLINGS = SERVER | {
+    "mode": "siblings",
+    "auth": {"existingSecret": "kevlar-cluster"},
+    "groups": {"replicas": 3, "maxUnavailable": 0, "maxSurge": 1},
+    "router": {"imageTag": f"{read_version()}-router"},
+    "monitoring": {"serviceMonitor": {"enabled": True}},
+}
 
 
 class Source(NamedTuple):
     values: Mapping[str, Any]
     introduction: str
+    #: default: the template with the file's base name
+    templates: tuple[str, ...] = ()
 
 
-#: Each file comes from the template with the same base name.
 SOURCES = {
     "frontends.yaml": Source(SERVER, "Frontends serve HTTP to clients, and worker groups join them. They need no GPU."),
     "groups.yaml": Source(SERVER, "Worker groups: one pod for each model replica. They join all frontends."),
@@ -58,6 +66,16 @@ SOURCES = {
         "Two routers in relay mode, in front of existing SGLang pods. ../router-token-mode switches to token mode.\n"
         "Set --selector to the labels of those pods, and --service-discovery-port to their port. Create an admin key:\n"
         '  kubectl create secret generic kevlar-router --from-literal=admin-key="$(openssl rand -hex 32)"',
+    ),
+    "siblings/pods.yaml": Source(
+        SIBLINGS, "Three servers that cover for each other. See Kustomization.", ("groups.yaml", "siblings.yaml")
+    ),
+    "siblings/router.yaml": Source(SIBLINGS, "Two routers in front of the servers of pods.yaml. See Kustomization."),
+    "operators/siblings-monitor.yaml": Source(
+        SIBLINGS,
+        "For the Prometheus operator: scrapes each pod and router of ../siblings, also one that is not ready.\n"
+        "kube-prometheus-stack ignores this object until you add the label `release: NAME_OF_ITS_HELM_RELEASE`.",
+        ("service-monitor.yaml",),
     ),
     "operators/service-monitor.yaml": Source(
         OPERATORS,
@@ -89,8 +107,8 @@ def helm_template(values: Mapping[str, Any], *flags: str, release: str = "kevlar
 
 def render(name: str) -> str:
     """Return the text of one file of SOURCES."""
-    values, introduction = SOURCES[name]
-    output = helm_template(values, f"--show-only=templates/{Path(name).name}")
+    values, introduction, templates = SOURCES[name]
+    output = helm_template(values, *(f"--show-only=templates/{each}" for each in templates or [Path(name).name]))
     documents = [text.strip() for text in re.split(r"^---\n# Source: .*\n", output, flags=re.MULTILINE)[1:]]
     documents.sort(key=lambda text: LAST_KINDS.get(yaml.safe_load(text)["kind"], 0))
     origin = "Generated from docker/helm by scripts/render_manifests.py. See docs/guides/kubernetes.md."

@@ -11,6 +11,21 @@ groups:
           summary: "Frontend {{ $labels.instance }} is down, and no other one of its service is up"
           description: The launcher restarts the frontend, and its worker groups keep running. Check the launcher's log.
 
+      - alert: KevlarServiceGone
+        # A pod that is deleted, or whose node is lost, is no target any more, so no other rule sees it.
+        # With kube-state-metrics, a Service that was itself deleted pages nobody.
+        expr: |
+          max by (namespace, service) (max_over_time(up{job="sglang-kevlar", service!=""}[6h])) == 1
+          unless on (namespace, service) up{job="sglang-kevlar"}
+          unless on (namespace, service) (
+            max_over_time(kube_service_info[6h]) unless on (namespace, service) kube_service_info
+          )
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "All pods of the service {{ $labels.service }} are gone"
+          description: Check why no new pod is scheduled. The alert lasts for 6 hours at most. Silence it if you have removed the pods.
+
       - alert: KevlarNoGroupServes
         # A router whose workers were all removed has no series of any group, but it always reports held requests.
         # Siblings or the other frontends of its service cover an outage as long as no request waits here.

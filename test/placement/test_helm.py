@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 from kevlar_testing.paths import REPOSITORY
+from kevlar_testing.waiting import eventually
 from render_manifests import (
     CHART,
     COPIED,
@@ -30,9 +31,10 @@ from render_manifests import (
     render,
 )
 from sglang_kevlar import launch_router
-from sglang_kevlar.config import keys
+from sglang_kevlar.config import cli, keys
 from sglang_kevlar.config.api_keys import KEY_ENVIRONMENTS
 from sglang_kevlar.config.plan import EXIT_CONFIG
+from sglang_kevlar.siblings.locations import Location, assign_holders
 
 pytestmark = [
     pytest.mark.gate,
@@ -48,7 +50,8 @@ Client = Callable[..., str]
 ALL_OPTIONS = Path(__file__).with_name("helm_all_options.yaml")
 REQUIRED = {"image": {"tag": "test"}, "auth": {"existingSecret": "keys"}}
 AS_SERVER, AS_ROUTER = "model.path=org/model", "mode=router,router.workers.selector.app=sglang"
-both_modes = pytest.mark.parametrize("mode", [AS_SERVER, AS_ROUTER], ids=["server", "router"])
+AS_SIBLINGS = "mode=siblings,model.path=org/model"
+all_modes = pytest.mark.parametrize("mode", [AS_SERVER, AS_ROUTER, AS_SIBLINGS], ids=["server", "router", "siblings"])
 
 
 def by_name(text: str) -> dict[str, Manifest]:
@@ -121,6 +124,10 @@ def test_the_token_mode_overlay_equals_the_charts_token_mode() -> None:
         ("mode=router,router.workers.prefillSelector.app=p", "exactly one of"),
         (f"{AS_ROUTER},router.workers.urls={{http://a}}", "exactly one of"),
         (AS_ROUTER, "no effect on a router"),
+        ("mode=siblings,groups.replicas=1", "no sibling"),
+        ("mode=siblings,frontend.extraArgs={--hold-timeout=9}", "Set groups.extraArgs"),
+        ("mode=siblings,router.workers.namespace=other", "the chart's own pods"),
+        ("mode=siblings,router.mode=token,router.imageTag=v1-router", "needs router.mode=relay"),
     ],
 )
 def test_a_wrong_value_is_rejected_with_its_cause(setting: str, message: str) -> None:
@@ -128,7 +135,7 @@ def test_a_wrong_value_is_rejected_with_its_cause(setting: str, message: str) ->
         objects(AS_SERVER, setting)
 
 
-@both_modes
+@all_modes
 def test_an_existing_secret_supplies_all_keys_and_none_is_optional(mode: str) -> None:
     found = objects(mode)
     assert "Secret" not in {each["kind"] for each in found.values()}
@@ -138,7 +145,11 @@ def test_an_existing_secret_supplies_all_keys_and_none_is_optional(mode: str) ->
     assert sources["SGLANG_KEVLAR_API_KEY"] == {"name": "keys", "key": "api-key"}
 
 
-@pytest.mark.parametrize("mode", [AS_SERVER, f"{AS_ROUTER},router.workers.apiKey.name=own"], ids=["server", "router"])
+@pytest.mark.parametrize(
+    "mode",
+    [AS_SERVER, f"{AS_ROUTER},router.workers.apiKey.name=own", AS_SIBLINGS],
+    ids=["server", "router", "siblings"],
+)
 def test_keys_are_in_variables_that_we_read_and_on_no_command_line(mode: str) -> None:
     for workload in objects(mode).values():
         if workload["kind"] in ("StatefulSet", "Deployment"):
@@ -343,7 +354,7 @@ def test_the_autoscaler_owns_the_replica_count_and_reads_only_its_release() -> N
     assert scaler["triggers"][0]["metadata"]["query"].count('{namespace="default",service="chat-frontend"}') == 2
 
 
-@both_modes
+@pytest.mark.parametrize("mode", [AS_SERVER, AS_ROUTER], ids=["server", "router"])
 def test_the_packaged_chart_has_the_alerts_and_the_dashboard_and_scrapes_once(mode: str, tmp_path: Path) -> None:
     subprocess.run([HELM, "package", CHART, "-d", tmp_path], check=True, timeout=120)
     settings = [f"monitoring.{name}.enabled=true" for name in ("serviceMonitor", "prometheusRule", "dashboard")]
@@ -354,6 +365,50 @@ def test_the_packaged_chart_has_the_alerts_and_the_dashboard_and_scrapes_once(mo
     assert json.loads(dashboard) == json.loads((originals / "dashboard.json").read_text())
     selector = kinds["ServiceMonitor"]["spec"]["selector"]["matchLabels"].items()
     assert sum(each["kind"] == "Service" and selector <= each["metadata"]["labels"].items() for each in found) == 1
+
+
+# ---- siblings behind routers
+
+
+def test_siblings_and_their_routers_find_each_other_and_are_scraped_and_budgeted() -> None:
+    found = objects(AS_SIBLINGS, "monitoring.serviceMonitor.enabled=true", "networkPolicy.httpFrom[0].podSelector.a=b")
+    pods, routers = found["Deployment/chat-llm"], found["Deployment/chat-router"]
+    args, _ = cli.split_args(container(pods)["args"])
+    (monitored,) = found["ServiceMonitor/chat-router"]["spec"]["selector"]["matchExpressions"]
+    for workload, service in ((pods, args.siblings.removesuffix(":30000")), (routers, "chat-router")):
+        labels = workload["spec"]["template"]["metadata"]["labels"]
+        assert found[f"Service/{service}"]["spec"]["selector"] == labels
+        assert found[f"Service/{service}"]["metadata"]["labels"]["app"] in monitored["values"]
+        assert found[f"PodDisruptionBudget/{workload['metadata']['name']}"]["spec"]["selector"]["matchLabels"] == labels
+        assert "--enable-metrics" in container(workload)["args"]
+        assert "memory" in container(workload)["resources"]["requests"]
+        assert {"SGLANG_KEVLAR_API_KEY", "SGLANG_KEVLAR_ADMIN_API_KEY"} <= environment(workload).keys()
+    assert keys.ENVIRONMENT in environment(pods) and keys.ENVIRONMENT not in environment(routers)
+    assert "--selector=app=chat-llm" in container(routers)["args"]
+    assert launch_router.run(["--check", *container(routers)["args"]]) == 0
+    assert pod_spec(pods)["automountServiceAccountToken"] is False and "serviceAccountName" not in pod_spec(pods)
+    _, http = found["NetworkPolicy/chat-llm"]["spec"]["ingress"]
+    assert {"podSelector": routers["spec"]["selector"]} in http["from"]
+
+
+def test_routers_in_relay_mode_need_neither_the_siblings_image_nor_their_volumes() -> None:
+    settings = f"model.existingClaim=weights,image.digest=sha256:{'0' * 64},router.imageTag=v1-router"
+    found = objects(AS_SIBLINGS, settings)
+    assert container(found["Deployment/chat-router"])["image"] == "sglang-kevlar:v1-router"
+    assert container(found["Deployment/chat-llm"])["image"].startswith("sglang-kevlar:test@sha256:")
+    assert "volumes" not in pod_spec(found["Deployment/chat-router"])
+
+
+def test_siblings_that_return_to_sglang_are_probed_only_on_sglangs_routes() -> None:
+    pod = container(objects(AS_SIBLINGS, "groups.extraArgs={--stock}")["Deployment/chat-llm"])
+    assert {probe["httpGet"]["path"] for name, probe in pod.items() if name.endswith("Probe")} == {"/ready", "/health"}
+
+
+def test_the_autoscaler_of_siblings_reads_the_routers_so_that_no_request_counts_twice() -> None:
+    found = objects(AS_SIBLINGS, "groups.autoscaling.enabled=true,monitoring.serviceMonitor.enabled=true")
+    scaler = found["ScaledObject/chat-llm"]["spec"]
+    assert scaler["scaleTargetRef"] == {"name": "chat-llm"}
+    assert scaler["triggers"][0]["metadata"]["query"].count('service="chat-router"') == 2
 
 
 # ---- with an API server
@@ -408,7 +463,7 @@ def test_generated_keys_are_valid_and_survive_upgrades(client: Client, monkeypat
     assert len({*first.values(), *stored("other").values()}) == 6
 
 
-@both_modes
+@all_modes
 def test_default_pods_meet_the_restricted_security_level(client: Client, namespace: str, mode: str) -> None:
     client("kubectl", "create", "namespace", namespace)
     client("kubectl", "label", "namespace", namespace, "pod-security.kubernetes.io/warn=restricted")
@@ -416,18 +471,19 @@ def test_default_pods_meet_the_restricted_security_level(client: Client, namespa
     assert "violate PodSecurity" in install(client, f"{mode},podSecurityContext.runAsNonRoot=false")
 
 
-@both_modes
+@all_modes
 def test_the_api_server_accepts_all_options(client: Client, mode: str) -> None:
-    assert "unknown field" not in install(client, mode, "-f", ALL_OPTIONS)
+    without_frontends = ["--set-json=frontend.extraArgs=[]"] if mode == AS_SIBLINGS else []
+    assert "unknown field" not in install(client, mode, "-f", ALL_OPTIONS, *without_frontends)
 
 
 def test_the_api_server_accepts_the_guides_values_for_a_gpu_cluster(client: Client, tmp_path: Path) -> None:
     guide = (REPOSITORY / "docs/guides/kubernetes.md").read_text()
     (values,) = re.findall(r"```yaml\n(groups:.*?)```", guide, re.DOTALL)
     (file := tmp_path / "values.yaml").write_text(values)
-    settings = f"{AS_SERVER},frontend.resources.requests.memory=256Gi"
+    settings = f"{AS_SIBLINGS},groups.resources.requests.memory=256Gi"
     assert "unknown field" not in install(client, settings, "-f", file)
-    group = json.loads(client("kubectl", "get", "deployment", "chat-group", "-o=json"))
+    group = json.loads(client("kubectl", "get", "deployment", "chat-llm", "-o=json"))
     assert container(group)["resources"]["claims"] == [{"name": "gpus"}] and pod_spec(group)["resourceClaims"]
 
 
@@ -443,3 +499,34 @@ def test_an_upgrade_warns_only_if_it_removes_a_model_flag(client: Client) -> Non
     install(client, AS_SERVER + ",model.args={--dtype=half}")
     assert "rollout restart" not in install(client, AS_SERVER + ",model.args={--dtype=float32}")
     assert "still inherit --dtype " in install(client, AS_SERVER)
+
+
+def test_the_scheduler_gives_each_sibling_a_kv_holder_on_another_node_of_its_zone(
+    api_server: Any, client: Client, namespace: str
+) -> None:
+    """Three zones have two nodes each, with GPUs for several pods. The nodes have no kubelets."""
+    capacity = {"cpu": "96", "memory": "1Ti", "ephemeral-storage": "1Ti", "pods": "100", "nvidia.com/gpu": "8"}
+    created = []
+    for name in ("a1", "a2", "b1", "b2", "c1", "c2"):
+        labels = {"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": name[0]}
+        created.append({"kind": "Node", "metadata": {"name": name, "labels": labels}, "status": {"capacity": capacity}})
+    deployment = objects(AS_SIBLINGS)["Deployment/chat-llm"]
+    template = deployment["spec"]["template"]
+    template["spec"]["tolerations"].append({"key": "node.kubernetes.io/not-ready", "operator": "Exists"})
+    # Kubernetes spreads pods by default if a Service selects them.
+    created += [objects(AS_SIBLINGS)["Service/chat-llm-siblings"] | {"metadata": {"name": "siblings"}}]
+    created += [{"kind": "ServiceAccount", "metadata": {"name": "default"}}]
+    for number in range(3):
+        created.append({"kind": "Pod", **template, "metadata": template["metadata"] | {"name": f"pod-{number}"}})
+    client("kubectl", "create", "namespace", namespace)
+    manifests = yaml.safe_dump_all({"apiVersion": "v1", **each} for each in created)
+    api_server.kubectl("create", f"--namespace={namespace}", "-f", "-", given=manifests)
+    api_server.start_scheduler()
+
+    def nodes() -> list[str]:
+        return client("kubectl", "get", "pods", "-o=jsonpath={.items[*].spec.nodeName}").split()
+
+    eventually(lambda: len(nodes()) == 3, 120)
+    ring = [Location(node=node, zone=node[0]) for node in nodes()]
+    holders = assign_holders(ring)
+    assert len(holders) == 3 and all(ring[pod].node != ring[holder].node for pod, holder in holders.items()), ring

@@ -175,7 +175,15 @@ def containers_in(value: Any) -> Iterator[Manifest]:
 
 
 @pytest.mark.parametrize(
-    "name", ["frontends.yaml", "router/router.yaml", "several-nodes/leader-worker-set.yaml", "siblings/deployment.yaml"]
+    "name",
+    [
+        "frontends.yaml",
+        "router/router.yaml",
+        "several-nodes/leader-worker-set.yaml",
+        "siblings/deployment.yaml",
+        "siblings/pods.yaml",
+        "siblings/router.yaml",
+    ],
 )
 def test_a_pod_that_serves_http_does_not_start_without_an_admin_key(name: str) -> None:
     (http,) = (each for found in yaml.safe_load_all((DIRECTORY / name).read_text()) for each in containers_in(found))

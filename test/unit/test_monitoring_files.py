@@ -166,6 +166,29 @@ def test_an_outage_pages_only_if_clients_are_harmed(series, page: str | None, tm
     check_alerts(tmp_path, series, cases)
 
 
+@pytest.mark.parametrize(
+    ("other_pod", "service", "pages"),
+    [
+        ("1x10 stale", "_x99", True),
+        ("1x10 stale", "1x99", True),
+        ("1x10 stale", "1x10 stale", False),
+        ("1x99", "1x99", False),
+    ],
+    ids=["without kube-state-metrics", "the Service stays", "the release is removed", "one pod stays"],
+)
+def test_the_loss_of_all_pods_pages_while_it_lasts(other_pod: str, service: str, pages: bool, tmp_path: Path) -> None:
+    """A pod that is deleted has no series any more. A new one serves after an hour."""
+    labels = {"namespace": "n", "service": "llm"}
+    pods = {"a": "1x10 stale", "b": other_pod, "new": "_x70 1x29"}
+    series = [
+        {"series": f'up{{job="sglang-kevlar",namespace="n",service="llm",instance="{name}"}}', "values": values}
+        for name, values in pods.items()
+    ]
+    series.append({"series": 'kube_service_info{namespace="n",service="llm"}', "values": service})
+    expected = {"9m": None, "13m": labels if pages else None, "65m": labels if pages else None, "72m": None}
+    check_alerts(tmp_path, series, [(time, "KevlarServiceGone", fired) for time, fired in expected.items()])
+
+
 def test_a_pod_that_stays_unprotected_gets_a_warning(tmp_path: Path) -> None:
     """Pod b is the first of a rollout, and pod c has no cluster key."""
     states = [("a", "no_kv_holder", "1x10"), ("b", "no_sibling", "1x3 0x7"), ("c", "kv_not_shared", "1x10")]

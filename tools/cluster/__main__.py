@@ -5,7 +5,7 @@
     .venv/bin/python tools/cluster try upgrade cut   run some scenarios; uses a temporary cluster if none is up
     .venv/bin/python tools/cluster try probes        restart drop-in pods under the probes of public manifests
     .venv/bin/python tools/cluster try siblings      kill ranks of pods that cover for each other; scale and update them
-    .venv/bin/python tools/cluster try handover      delete and update such pods behind our router, under long responses
+    .venv/bin/python tools/cluster try handover      delete, evict and update the chart's siblings behind routers
     .venv/bin/python tools/cluster try --since REF   upgrade the chart, and such pods and routers, from that commit
     .venv/bin/python tools/cluster up                start a cluster; then apply, kubectl, helm, node, down
     .venv/bin/python tools/cluster check -f FILE     validate a manifest with an API server; needs no root or cluster

@@ -80,9 +80,12 @@ class ControlPlane:
         )
         until("API server", lambda: self.kubectl("get", "--raw=/readyz", quiet=True) == "ok", 300)
 
+    def start_scheduler(self) -> None:
+        configuration = f"--kubeconfig={self.folder}/kube-scheduler.conf"
+        self._start("scheduler", "kube-scheduler", configuration, "--leader-elect=false", "--secure-port=0")
+
     def start_controllers(self, dns: str) -> None:
         """``dns``: the address of the name server for pods."""
-        common = ("--leader-elect=false", "--bind-address=127.0.0.1", "--profiling=false")
         self._start(
             "controller-manager",
             "kube-controller-manager",
@@ -90,9 +93,11 @@ class ControlPlane:
             f"--service-account-private-key-file={self.folder}/keys/accounts.key",
             f"--root-ca-file={self.folder}/keys/ca.crt",
             "--use-service-account-credentials",
-            *common,
+            "--leader-elect=false",
+            "--bind-address=127.0.0.1",
+            "--profiling=false",
         )
-        self._start("scheduler", "kube-scheduler", f"--kubeconfig={self.folder}/kube-scheduler.conf", *common)
+        self.start_scheduler()
         # As kubeadm sets it up: answers about the cluster are not cached.
         text = f""".:53 {{
     bind {dns}

@@ -30,7 +30,7 @@ RELEASES = {"tiny": "server.yaml", "relay": "router.yaml"}
 #: the workers of the release `relay`
 SGLANG_SERVERS = MANIFESTS / "router/servers.yaml"
 #: the Secrets that the plain manifests need, and their entries
-SECRETS = {"kevlar-cluster": ("key", "admin-key"), "kevlar-router": ("admin-key",)}
+SECRETS = {"kevlar-cluster": ("key", "admin-key", "api-key"), "kevlar-router": ("admin-key",)}
 #: seconds for new pods to serve, on a busy machine
 ROLLOUT_TIMEOUT_S = 1200
 #: how long `kubectl rollout status` blocks between two checks for failed pods
@@ -166,9 +166,9 @@ class Deployed:
         return json.loads(self.kubectl("exec", pod, "--", "/busybox", "sh", "-c", ask))
 
     def streams(self, service: str, name: str, folder: str = "streams", flags: Sequence[str] = ()) -> Streams:
-        """``name``: as for `apply`. Clients of a release send the key that the chart has generated."""
+        """``name``: as for `apply`. Clients send the key of the release, or else that of the plain manifests."""
         entry = '--template={{index .data "api-key" | base64decode}}'
-        api_key = self.kubectl("get", "secret", f"{name}-keys", entry) if name in RELEASES else ""
+        api_key = self.kubectl("get", "secret", f"{name}-keys" if name in RELEASES else "kevlar-cluster", entry)
         address = self.kubectl("get", "service", service, "-o", "jsonpath={.spec.clusterIP}")
         return Streams(f"http://{address}:30000", api_key, FOLDER / folder, flags)
 

@@ -1,4 +1,4 @@
-"""The siblings and routers of docker/kubernetes/siblings go through deletions of pods and a rolling update.
+"""The siblings and routers of the chart go through deletions of pods, drains of nodes and a rolling update.
 
 The long responses last at least two minutes, and a pod has 30 s after its deletion. Clients use the routers' Service,
 and retry nothing. Besides the responses, the routers' records are checked: each end of a pod must count as planned.
@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 from deployed import Deployed, Streams
-from images import DROP_IN, manifest_tag
+from images import manifest_tag
 from siblings import DEPLOYMENT, MANIFEST, NAME, use_tiny_model, wait_for
 from whole_cluster import Cluster
 
@@ -34,6 +34,7 @@ def adapt(manifests: str, router_tag: str, pod_tag: str) -> dict[tuple[str, str]
         objects["Deployment", name]["spec"]["template"]["spec"]["containers"] for name in (NAME, ROUTER)
     )
     pod["image"] = f"sglang-kevlar:{pod_tag}"
+    pod["args"] = [flag.replace("--device=cuda", "--device=cpu") for flag in pod["args"]]
     pod["args"].append("--incremental-streaming-output")  # for exact counts in each event
     router["image"] = f"sglang-kevlar:{router_tag}"
     router["args"].append("--router-mode=relay")  # this image has SGLang
@@ -52,7 +53,7 @@ class _Fleet:
         self.slowest_exit_s = 0.0
 
     def deploy(self) -> None:
-        objects = adapt(self._manifests, manifest_tag(), DROP_IN)
+        objects = adapt(self._manifests, manifest_tag(), manifest_tag())
         pods = objects["Deployment", NAME]["spec"]
         pods["replicas"] = PODS
         pods["template"]["spec"]["terminationGracePeriodSeconds"] = GRACE_PERIOD_S
@@ -81,6 +82,14 @@ class _Fleet:
             self._wait_until_whole()
             deleted += len(victims)
             print(f"deleted {' and '.join(victims)}, gone after {exit_s:.0f} s: {deleted} of {count}", flush=True)
+
+    def drain_nodes(self) -> None:
+        """Drain each node that has a pod. A router on it stays until its last response has ended."""
+        for node in sorted({*self._deployed.pods(f"app={NAME}").values()}):
+            self._note_failovers()
+            self._kubectl("drain", node, "--ignore-daemonsets", "--delete-emptydir-data")
+            self._kubectl("uncordon", node)
+            self._wait_until_whole()
 
     def update(self) -> None:
         old = self._pods()
@@ -123,6 +132,9 @@ def play(cluster: Cluster, deletions: int) -> bool:
     after_deletions = clients.result()
     exits = f"gone after at most {fleet.slowest_exit_s:.0f} s"
     print(f"handover: {deletions} deleted pods, {exits}: {after_deletions.output}", flush=True)
+    fleet.drain_nodes()
+    after_drains = clients.result()
+    print(f"handover: drained nodes: {after_drains.output}", flush=True)
     fleet.update()
     after_update = clients.end()
     print(f"handover: a rolling update: {after_update.output}", flush=True)
@@ -132,7 +144,8 @@ def play(cluster: Cluster, deletions: int) -> bool:
     moved, restored, recomputed = (sum(each[name] for each in failovers) for name in counts)
     print(f"handover: the routers moved {moved} requests, in failovers of the kinds {kinds.most_common()}", flush=True)
     print(f"handover: {restored} of their tokens were restored, and {recomputed} recomputed", flush=True)
-    all_right = after_deletions.is_right and after_update.is_right and moved > 0 and kinds.keys() <= PLANNED
+    has_lost_nothing = all(result.is_right for result in (after_deletions, after_drains, after_update))
+    all_right = has_lost_nothing and moved > 0 and kinds.keys() <= PLANNED
     if all_right:
         fleet.remove()
     return all_right

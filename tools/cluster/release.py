@@ -6,15 +6,15 @@ Each side brings its own code, chart and manifests. The engines are paced, and c
 from __future__ import annotations
 
 import json
-import shutil
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import handover
 import images
 import yaml
 from deployed import CHART, RELEASES, ROLLOUT_TIMEOUT_S, VALUES, Deployed, Streams
-from images import DROP_IN, EARLIER, EARLIER_DROP_IN, ROOT, manifest_tag
+from images import EARLIER, EARLIER_DROP_IN, ROOT, manifest_tag
 from siblings import MANIFEST, NAME, pace, wait_for
 from whole_cluster import FOLDER, Cluster
 
@@ -56,21 +56,21 @@ def _upgrade_chart(deployed: Deployed, earlier: Path) -> bool:
 
 
 def _upgrade_pods_and_routers(deployed: Deployed, earlier: Path) -> bool:
-    """Both roll out at once, so routers of each version serve pods of each version."""
+    """The routers go first, because only new ones send the key that new pods require."""
 
-    def apply(folder: Path, router_tag: str, pod_tag: str) -> None:
+    def apply(folder: Path, router_tag: str, pod_tag: str, prefix: str = "") -> None:
         objects = handover.adapt(deployed.kubectl("kustomize", folder), router_tag, pod_tag)
-        deployed.kubectl("apply", "-f", "-", given=yaml.safe_dump_all(objects.values()))
+        chosen = [each for (_, name), each in objects.items() if name.startswith(prefix)]
+        deployed.kubectl("apply", "-f", "-", given=yaml.safe_dump_all(chosen))
 
-    current, former = MANIFEST.parent, earlier / MANIFEST.parent.relative_to(ROOT)
-    if not (former / "Kustomization").exists():  # the commit has the two manifests, but does not join them
-        shutil.copy(current / "Kustomization", former)
-    apply(former, EARLIER, EARLIER_DROP_IN)
+    current = MANIFEST.parent
+    apply(earlier / current.relative_to(ROOT), EARLIER, EARLIER_DROP_IN)
     deployed.wait()
-    clients = deployed.streams(handover.ROUTER, NAME, "router-streams", CLIENTS)
-    labels = f"app in ({NAME},{handover.ROUTER})"
-    if not _upgrade(deployed, "pods and routers", clients, labels, lambda: apply(current, manifest_tag(), DROP_IN)):
-        return False
+    for name in (handover.ROUTER, NAME):
+        clients = deployed.streams(handover.ROUTER, NAME, "router-streams", CLIENTS)
+        upgrade = partial(apply, current, manifest_tag(), manifest_tag(), name)
+        if not _upgrade(deployed, name, clients, f"app={name}", upgrade):
+            return False
     deployed.kubectl("delete", "--cascade=foreground", "-k", current)
     return True
 

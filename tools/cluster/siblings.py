@@ -1,4 +1,4 @@
-"""The Deployment of docker/kubernetes/siblings goes through kills of ranks, a scale-up and a rolling update.
+"""docker/kubernetes/siblings/deployment.yaml goes through kills of ranks, a scale-up and a rolling update.
 
 Clients use its Service, retry nothing, and keep their connections, so a pod without a replica still gets new requests.
 A restart lasts until the pod has left the Service, and siblings have taken all its requests.

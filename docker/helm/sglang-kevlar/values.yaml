@@ -1,3 +1,4 @@
+# siblings (recommended): servers that cover for each other, behind routers. Uses `model`, `groups` and `router`.
 # server: frontends, and model replicas (worker groups) that join them. Uses `model`, `frontend` and `groups`.
 # router: routers in front of SGLang servers that already run. Uses `router`.
 mode: server
@@ -16,7 +17,7 @@ image:
 imagePullSecrets: []
 
 auth:
-  # A Secret with the entries `admin-key`, `api-key` (if required) and `key` (the cluster key, for a server).
+  # A Secret with the entries `admin-key`, `api-key` (if required) and `key` (the cluster key, except for mode=router).
   # Default: the chart generates the keys once, and keeps them. Required with `helm template` and Argo CD.
   existingSecret: ""
   # Clients must send `api-key` as their bearer token. Admin routes always need `admin-key`.
@@ -24,7 +25,7 @@ auth:
 
 # A router in token mode reads the tokenizer with `existingClaim`, `cacheClaim` and `hfToken` too.
 model:
-  # Required for a server: a name on the Hugging Face hub, or a path such as /models/Qwen3-8B.
+  # Required, except for mode=router: a name on the Hugging Face hub, or a path such as /models/Qwen3-8B.
   path: ""
   # A PersistentVolumeClaim that all pods can read. It is mounted read-only at /models.
   existingClaim: ""
@@ -70,7 +71,7 @@ frontend:
   priorityClassName: ""
   runtimeClassName: ""
   # Any fields of the pod's spec, such as {schedulerName: volcano}. They are merged over what the chart renders, and
-  # null removes a field. The container is named frontend, group or router. docs/guides/kubernetes.md has the rules.
+  # null removes a field. The container is named frontend, group, sglang (a sibling) or router.
   podSpec: {}
 
 # Each model replica is one pod.
@@ -83,7 +84,7 @@ groups:
   # With free GPUs for one more replica, 0 and 1 keep the full capacity during an upgrade.
   maxUnavailable: 1
   maxSurge: 0
-  # How long a deleted replica keeps serving a frontend that has no other replica.
+  # How long a deleted replica keeps serving the responses that no other replica takes.
   drainTimeoutSeconds: 3600
   shmSize: 8Gi
   resources:
@@ -92,7 +93,8 @@ groups:
     requests: {cpu: auto, memory: auto, ephemeral-storage: auto}
     # auto: 64Gi per GPU. Replicated KV takes up to half of the limit.
     limits: {memory: auto}
-  # Flags of `sglang-kevlar worker-group`, such as [--shadow-min-context=1024].
+  # Flags of `sglang-kevlar worker-group`, or for siblings of `serve`, such as [--shadow-min-context=1024].
+  # [--stock] is the way back: siblings then run SGLang's own server.
   extraArgs: []
   # A ScaledObject in place of `replicas`. Needs KEDA, and monitoring.serviceMonitor.
   autoscaling:
@@ -107,7 +109,9 @@ router:
   replicas: 2
   # relay, or token, which needs an image with the workers' SGLang release.
   mode: relay
-  # Set `selector`, or `prefillSelector` and `decodeSelector`, or `urls`.
+  # Such as VERSION-router, the small image for relay mode. Default: the image of the other pods.
+  imageTag: ""
+  # For mode=router. Set `selector`, or `prefillSelector` and `decodeSelector`, or `urls`.
   workers:
     # Labels of the SGLang pods, such as {app: sglang}.
     selector: {}

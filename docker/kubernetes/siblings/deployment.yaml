@@ -1,7 +1,7 @@
 # An ordinary Deployment of SGLang, whose pods cover for each other. To do the same with yours, copy the three parts
 # that are marked "siblings". To apply this file, first create an admin key:
 #   kubectl create secret generic kevlar-cluster --from-literal=admin-key="$(openssl rand -hex 32)"
-# The file Kustomization adds a cluster key and our router, so that responses also outlive whole pods.
+# This example is for those who keep their router. For production, see Kustomization, which does not use this file.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

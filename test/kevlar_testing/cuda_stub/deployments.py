@@ -42,9 +42,11 @@ class Pod:
 
 
 def chart() -> list[Pod]:
+    """The guide's values, for frontends with remote replicas."""
     guide = re.search(r"```yaml\n(# my-values\.yaml\n.*?)```", (GUIDES / "kubernetes.md").read_text(), re.DOTALL)
     assert guide is not None and HUB_MODEL in guide[1]
-    return _of_kubernetes(helm_template(yaml.safe_load(guide[1]) | {"auth": {"existingSecret": "keys"}}))
+    values = yaml.safe_load(guide[1]) | {"mode": "server", "groups": {}, "auth": {"existingSecret": "keys"}}
+    return _of_kubernetes(helm_template(values))
 
 
 def _kustomized(folder: str) -> list[Pod]:

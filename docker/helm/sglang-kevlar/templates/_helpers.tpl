@@ -9,12 +9,28 @@ A helper that takes a list gets the root context first. `pod` is the values of `
 {{ .Values.fullnameOverride | default .Release.Name }}
 {{- end }}
 
-{{/* The name of the clients' Service, and the label `app` of all pods. */}}
+{{/* The name of the clients' Service, and the label `app` of all pods but siblings. */}}
 {{- define "kevlar.app" -}}
-{{ include "kevlar.name" . }}{{ if eq .Values.mode "router" }}-router{{ end }}
+{{ include "kevlar.name" . }}{{ if ne .Values.mode "server" }}-router{{ end }}
 {{- end }}
 
-{{/* Selects the pods that serve HTTP. */}}
+{{/* The name of the replicas' Deployment. It is the label `app` of siblings. */}}
+{{- define "kevlar.replicasName" -}}
+{{- if eq .Values.mode "server" }}{{ include "kevlar.name" . }}-group
+{{- else if .Values.plainManifests }}llm
+{{- else }}{{ include "kevlar.name" . }}-llm
+{{- end }}
+{{- end }}
+
+{{- define "kevlar.replicasSelector" -}}
+{{- if eq .Values.mode "server" -}}
+{app: {{ include "kevlar.name" . }}, role: group}
+{{- else -}}
+{app: {{ include "kevlar.replicasName" . }}}
+{{- end }}
+{{- end }}
+
+{{/* Selects the pods that serve clients. */}}
 {{- define "kevlar.httpSelector" -}}
 {app: {{ include "kevlar.app" . }}{{ if eq .Values.mode "server" }}, role: frontend{{ end }}}
 {{- end }}
@@ -26,7 +42,9 @@ A helper that takes a list gets the root context first. `pod` is the values of `
 {{/* (root, name[, more labels[, namespace]]) */}}
 {{- define "kevlar.metadata" -}}
 {{- $root := first . }}
-{{- $labels := merge (dict "app" (include "kevlar.app" $root)) (slice . 2 | first | default dict) -}}
+{{- $replicas := include "kevlar.replicasName" $root }}
+{{- $isOfSiblings := and (eq $root.Values.mode "siblings") (hasPrefix $replicas (index . 1)) }}
+{{- $labels := merge (dict "app" (ternary $replicas (include "kevlar.app" $root) $isOfSiblings)) (slice . 2 | first | default dict) -}}
 metadata:
   name: {{ index . 1 }}
   {{- if $root.Values.plainManifests }}
@@ -63,7 +81,8 @@ metadata:
 spec:
   # A Service named sglang would set SGLANG_PORT to a URL.
   enableServiceLinks: false
-  {{- if include "kevlar.discoversWorkers" (first .) }}
+  {{- $servesClients := eq $selector (include "kevlar.httpSelector" (first .)) }}
+  {{- if and $servesClients (include "kevlar.discoversWorkers" (first .)) }}
   serviceAccountName: {{ $values.serviceAccountName | default (include "kevlar.app" (first .)) }}
   {{- else if not $values.plainManifests }}
   automountServiceAccountToken: false
@@ -97,7 +116,7 @@ spec:
 {{- end }}
 
 {{- define "kevlar.discoversWorkers" -}}
-{{ if and (eq .Values.mode "router") (not .Values.router.workers.urls) }}true{{ end }}
+{{ if and (ne .Values.mode "server") (not .Values.router.workers.urls) }}true{{ end }}
 {{- end }}
 
 {{- define "kevlar.nodeLossTolerations" -}}
@@ -107,7 +126,8 @@ spec:
 
 {{/* (root, pod, defaults of the security context): the fields that all containers share. */}}
 {{- define "kevlar.container" -}}
-{{- $values := (first .).Values }}{{ $image := $values.image -}}
+{{- $values := (first .).Values }}{{ $image := $values.image }}
+{{- with (index . 1).imageTag }}{{ $image = merge (dict "tag" .) (omit $image "digest") }}{{ end -}}
 image: {{ $image.repository }}{{ with $image.tag }}:{{ . }}{{ end }}{{ with $image.digest }}@{{ . }}{{ end }}
 {{- include "kevlar.optional" (list (dict "imagePullPolicy" $image.pullPolicy "envFrom" (index . 1).envFrom) 0) }}
 # So that `kubectl describe pod` shows why the container exited.

@@ -89,7 +89,7 @@ A default yields to a given value: a request is lowered to a given limit, and a 
 {{- end }}
 
 {{/*
-(root, "frontend" or "router", the container that serves HTTP): makes an image fail that would ignore its API keys.
+(root, "frontend", "groups" or "router", a container that serves HTTP): makes an image fail that would ignore its API keys.
 The check is part of the command, so that it also covers a command or an image from `podSpec` or `kubectl set image`.
 */}}
 {{- define "kevlar.checkKeys" -}}
@@ -111,7 +111,9 @@ The check is part of the command, so that it also covers a command or an image f
   {{- $_ := merge $security (dict "fsGroup" $security.runAsUser "fsGroupChangePolicy" "OnRootMismatch") }}
 {{- end }}
 {{- include "kevlar.patch" (list $spec (deepCopy ((get $values $part | default dict).podSpec | default dict))) }}
-{{- if ne $part "groups" }}{{ include "kevlar.checkKeys" (list (first .) $part (first $spec.containers)) }}{{ end }}
+{{- if or (ne $part "groups") (eq $values.mode "siblings") }}
+  {{- include "kevlar.checkKeys" (list (first .) $part (first $spec.containers)) }}
+{{- end }}
 {{- /* The node's own resolver does not know the Services. */}}
 {{- if $spec.hostNetwork }}{{ $_ := merge $spec (dict "dnsPolicy" "ClusterFirstWithHostNet") }}{{ end }}
 {{- include "kevlar.reconcileSecurity" ($spec.securityContext | default dict) }}

@@ -1,12 +1,12 @@
-{{- if eq .Values.mode "server" }}
+{{- /* The replicas' pods: worker groups that join frontends, or whole servers with the parts of siblings.yaml. */}}
+{{- if ne .Values.mode "router" }}
 {{- $pod := .Values.groups }}
-{{- $app := include "kevlar.name" . }}
-{{- $name := printf "%s-group" $app }}
-{{- $selector := printf "{app: %s, role: group}" $app -}}
+{{- $name := include "kevlar.replicasName" . }}
+{{- $selector := include "kevlar.replicasSelector" . -}}
 apiVersion: apps/v1
 kind: Deployment
-{{ include "kevlar.metadata" (list . $name (dict "role" "group")) }}
-  {{- with .Values.model.args }}
+{{ include "kevlar.metadata" (list . $name (fromYaml $selector)) }}
+  {{- with and (eq .Values.mode "server") .Values.model.args }}
   # The next upgrade warns if it removes one of these flags.
   annotations: {sglang-kevlar/model-args: {{ toJson . | quote }}}
   {{- end }}
@@ -39,13 +39,16 @@ spec:
     - from:
         - podSelector:
             matchLabels: {{ $selector }}
+    {{- if eq .Values.mode "siblings" }}{{ include "kevlar.sibling.ingress" . }}{{ end }}
 {{- end }}
 {{- end }}
 
 {{- define "kevlar.pod.groups" }}
 {{- $pod := .Values.groups }}{{ $model := .Values.model }}
 {{- $app := include "kevlar.name" . }}
-{{- $selector := printf "{app: %s, role: group}" $app }}
+{{- $selector := include "kevlar.replicasSelector" . }}
+{{- $isSibling := eq .Values.mode "siblings" }}
+{{- $module := ternary "sglang_kevlar.launch_server" "sglang_kevlar.launch_worker_group" $isSibling }}
 {{- $gpus := ternary (mul $model.tpSize $model.ppSize) $pod.gpus (eq (toString $pod.gpus) "auto") | int }}
 {{- $givenEnv := dict }}
 {{- range $pod.extraEnv }}{{ $_ := set $givenEnv .name true }}{{ end }}
@@ -72,6 +75,7 @@ spec:
   {{- $_ := set $resources "limits" (set ($resources.limits | default dict) $pod.gpuResource (toString $gpus)) }}
 {{- end }}
     {{- include "kevlar.pod" (list . $pod $selector 100) | nindent 4 }}
+      {{- if $isSibling }}{{ include "kevlar.sibling.affinity" . }}{{ end }}
       tolerations:
         {{- if $gpus }}
         - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
@@ -81,20 +85,25 @@ spec:
       # --drain-timeout, and time to exit. Usually the requests migrate, and the group exits, within seconds.
       terminationGracePeriodSeconds: {{ add $pod.drainTimeoutSeconds 40 }}
       containers:
-        - name: group
+        - name: {{ ternary "sglang" "group" $isSibling }}
           {{- include "kevlar.container" (list . $pod dict) | nindent 10 }}
           {{- if $keepsKernels }}
           {{- $script := list "sh" "-c" (.Files.Get "files/kernel-cache.sh") "kernel-cache" "/cache/kernels" }}
-          command: {{ list (printf "/cache/kernels/snapshots/%s" $app) "python" "-m" "sglang_kevlar.launch_worker_group" | concat $script | toJson }}
+          command: {{ list (printf "/cache/kernels/snapshots/%s" $app) "python" "-m" $module | concat $script | toJson }}
           {{- else }}
-          command: [python, -m, sglang_kevlar.launch_worker_group]
+          command: [python, -m, {{ $module }}]
           {{- end }}
           args:
+            {{- if $isSibling }}
+            {{- include "kevlar.modelArgs" . }}
+            {{- include "kevlar.sibling.args" . }}
+            {{- else }}
             - --join={{ $app }}-frontend:31000
             - --name=$(POD_NAME)
             - --host-label=$(NODE_NAME)
             - --advertise=$(POD_IP)
             # How long the group keeps serving a frontend that has no other group.
+            {{- end }}
             - --drain-timeout={{ int $pod.drainTimeoutSeconds }}
             {{- $givenArgs := concat ($model.args | default list) (.Values.frontend.extraArgs | default list) ($pod.extraArgs | default list) }}
             {{- /* PyTorch calls AMD's GPUs cuda too. Other vendors' devices are left to SGLang's detection. */}}
@@ -102,17 +111,21 @@ spec:
             # A pod that sees no GPU fails, instead of serving on the CPU.
             - --device=cuda
             {{- end }}
-            {{- if not .Values.plainManifests }}
+            {{- if not (or $isSibling .Values.plainManifests) }}
             {{- include "kevlar.modelArgs" . }}
             {{- end }}
             {{- include "kevlar.append" (list $pod.extraArgs 12) }}
           env:
+            {{- if $isSibling }}
+            {{- include "kevlar.sibling.env" . }}
+            {{- else }}
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            {{- end }}
             - name: SGLANG_KEVLAR_CLUSTER_KEY
               valueFrom: {secretKeyRef: {name: {{ include "kevlar.secretName" . }}, key: key}}
             {{- if $keepsKernels }}
@@ -122,6 +135,9 @@ spec:
             {{- end }}
             {{- end }}
             {{- include "kevlar.env" (list . $pod) }}
+          {{- if $isSibling }}
+          {{- include "kevlar.sibling.probes" . }}
+          {{- else }}
           readinessProbe:
             exec:
               # Through a shell, because the kubelet does not expand $(POD_NAME) here.
@@ -134,6 +150,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 3
+          {{- end }}
           # Memory: what loading takes, and /dev/shm. Replicated KV takes up to half of the limit.
           # A part of a GPU (MIG) has a name such as nvidia.com/mig-3g.40gb. Some clusters need
           # `runtimeClassName: nvidia` for the pod.

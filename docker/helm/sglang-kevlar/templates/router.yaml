@@ -1,4 +1,4 @@
-{{- if eq .Values.mode "router" }}
+{{- if ne .Values.mode "server" }}
 {{- $pod := .Values.router }}
 {{- $workers := $pod.workers }}
 {{- $name := include "kevlar.app" . }}
@@ -51,6 +51,13 @@ spec:
 {{- $pod := .Values.router }}
 {{- $workers := $pod.workers }}
 {{- $relay := eq $pod.mode "relay" }}
+{{- $hasSiblings := eq .Values.mode "siblings" }}
+{{- /* The root context. In relay mode, a router must not depend on the siblings' volumes. */}}
+{{- $own := dict "Release" .Release "Values" (deepCopy .Values) }}
+{{- if $hasSiblings }}
+  {{- $workers = dict "selector" (include "kevlar.replicasSelector" . | fromYaml) "port" 30000 "apiKey" dict }}
+  {{- if $relay }}{{ $_ := set $own.Values "model" (dict "hfToken" dict) }}{{ end }}
+{{- end }}
 {{- $selector := include "kevlar.httpSelector" . }}
     {{- include "kevlar.pod" (list . $pod $selector 1) | nindent 4 }}
       {{- include "kevlar.optional" (list (pick $pod "tolerations") 6) }}
@@ -94,11 +101,15 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             # For admin routes, such as adding a worker. Without it, clients could abort requests and flush caches.
             {{- include "kevlar.adminKeyEnv" . }}
+            {{- if $hasSiblings }}
+            - name: SGLANG_KEVLAR_WORKER_ADMIN_API_KEY
+              valueFrom: {secretKeyRef: {name: {{ include "kevlar.secretName" . }}, key: admin-key}}
+            {{- end }}
             {{- if $workers.apiKey.name }}
             - name: SGLANG_KEVLAR_WORKER_API_KEY
               valueFrom: {secretKeyRef: {{ toJson $workers.apiKey }}}
             {{- end }}
-            {{- include "kevlar.env" (list . $pod) }}
+            {{- include "kevlar.env" (list $own $pod) }}
           ports:
             - {name: http, containerPort: 30000}
           # The probes ignore the workers: while none serves, requests wait in the router.
@@ -129,5 +140,5 @@ spec:
             requests: {cpu: "2", memory: 4Gi}
             limits: {memory: 4Gi}
             {{- end }}
-          {{- include "kevlar.volumes" (list . $pod (ternary "" "1Gi" $relay)) }}
+          {{- include "kevlar.volumes" (list $own $pod (ternary "" "1Gi" $relay)) }}
 {{- end }}

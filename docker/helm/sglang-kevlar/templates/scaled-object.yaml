@@ -1,13 +1,14 @@
 {{- $scaling := .Values.groups.autoscaling }}
 {{- if $scaling.enabled }}
-{{- $app := include "kevlar.name" . }}
+{{- $name := include "kevlar.replicasName" . }}
+{{- $service := printf "%s-%s" (include "kevlar.name" .) (ternary "frontend" "router" (eq .Values.mode "server")) }}
 {{- $series := printf "namespace=%q" .Release.Namespace }}
-{{- if not .Values.plainManifests }}{{ $series = printf "%s,service=\"%s-frontend\"" $series $app }}{{ end -}}
+{{- if not .Values.plainManifests }}{{ $series = printf "%s,service=%q" $series $service }}{{ end -}}
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
-{{ include "kevlar.metadata" (list . (printf "%s-group" $app)) }}
+{{ include "kevlar.metadata" (list . $name) }}
 spec:
-  scaleTargetRef: {name: {{ $app }}-group}
+  scaleTargetRef: {name: {{ $name }}}
   minReplicaCount: {{ $scaling.minReplicas }}
   maxReplicaCount: {{ $scaling.maxReplicas }}
   advanced:

@@ -18,7 +18,7 @@ spec:
   {{- include "kevlar.optional" (list (pick $pod "nodeSelector" "tolerations") 2) }}
   containers:
     - name: generate
-      {{- include "kevlar.container" (list . dict (dict "readOnlyRootFilesystem" true)) | nindent 6 }}
+      {{- include "kevlar.container" (list . (pick $pod "imageTag") (dict "readOnlyRootFilesystem" true)) | nindent 6 }}
       command:
         - python
         - -c

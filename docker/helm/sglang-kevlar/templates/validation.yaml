@@ -1,7 +1,7 @@
 {{- /* Rules that span several values, or that need a better message than values.schema.json can give. */}}
 {{- $name := include "kevlar.name" . }}
 {{- $model := .Values.model }}{{ $groups := .Values.groups }}{{ $workers := .Values.router.workers }}
-{{- $server := eq .Values.mode "server" }}
+{{- $hasReplicas := ne .Values.mode "router" }}
 {{- $sources := compact (list $workers.selector $workers.urls (or $workers.prefillSelector $workers.decodeSelector)) }}
 
 {{- /* A pod's name adds up to 23 characters, and has to fit into 63. */}}
@@ -11,16 +11,30 @@
 {{- if not (or .Values.image.tag .Values.image.digest) }}
   {{- fail "image.tag is required. No image is published: build one (docs/getting-started/docker.md), and set image.repository and image.tag" }}
 {{- end }}
-{{- if and (hasSuffix "-router" .Values.image.tag) (or $server (eq .Values.router.mode "token")) }}
+{{- if and (hasSuffix "-router" .Values.image.tag) (or $hasReplicas (eq .Values.router.mode "token")) }}
   {{- fail "image.tag names the router image, which has no SGLang. That image needs mode=router and router.mode=relay" }}
+{{- end }}
+{{- if and (hasSuffix "-router" (.Values.router.imageTag | default "")) (eq .Values.router.mode "token") }}
+  {{- fail "router.imageTag names the router image, which has no SGLang. That image needs router.mode=relay" }}
 {{- end }}
 {{- if and .Values.ingress.enabled (not .Values.ingress.host) }}
   {{- fail "ingress.host is required with ingress.enabled" }}
 {{- end }}
 
-{{- if $server }}
+{{- if eq .Values.mode "siblings" }}
+  {{- if eq (ternary $groups.autoscaling.minReplicas $groups.replicas ($groups.autoscaling.enabled | default false) | int) 1 }}
+    {{- fail "a single pod has no sibling. Set groups.replicas, or groups.autoscaling.minReplicas, to 2 or more" }}
+  {{- end }}
+  {{- if .Values.frontend.extraArgs }}
+    {{- fail "frontend.extraArgs has no effect on siblings, which have no separate frontends. Set groups.extraArgs" }}
+  {{- end }}
+  {{- if or $workers.namespace $workers.apiKey.name }}
+    {{- fail "router.workers has no effect with mode=siblings, whose routers find the chart's own pods. Remove it" }}
+  {{- end }}
+{{- end }}
+{{- if $hasReplicas }}
   {{- if $sources }}
-    {{- fail "router.workers has no effect on a server. Set mode=router" }}
+    {{- fail "router.workers has no effect while the chart starts the replicas. Set mode=router" }}
   {{- end }}
   {{- if not $model.path }}
     {{- fail "model.path is required: a name on the Hugging Face hub, or a path below /models with model.existingClaim" }}
@@ -42,7 +56,7 @@
       {{- fail "groups.autoscaling.minReplicas exceeds maxReplicas" }}
     {{- end }}
     {{- if not .Values.monitoring.serviceMonitor.enabled }}
-      {{- fail "groups.autoscaling reads the frontends' metrics. Set monitoring.serviceMonitor.enabled" }}
+      {{- fail "groups.autoscaling reads the release's metrics. Set monitoring.serviceMonitor.enabled" }}
     {{- end }}
   {{- end }}
 {{- else }}
@@ -50,7 +64,7 @@
     {{- fail "router.workers needs exactly one of: selector, urls, or both prefillSelector and decodeSelector" }}
   {{- end }}
   {{- if or $model.path $model.args $groups.autoscaling.enabled }}
-    {{- fail "model.path, model.args and groups.autoscaling have no effect on a router, which starts no replicas. Remove them, or set mode=server" }}
+    {{- fail "model.path, model.args and groups.autoscaling have no effect on a router, which starts no replicas. Remove them, or set mode=siblings" }}
   {{- end }}
 {{- end }}
 
