@@ -26,7 +26,7 @@ from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.in_flight import Call, InFlight
 from sglang_kevlar.core.interfaces import Abort, Clients, RequestEvents, RequestHooks
-from sglang_kevlar.core.journal import Entry, Journal
+from sglang_kevlar.core.journal import Attempt, Entry, Journal
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.placement import Cause, Demand
 from sglang_kevlar.core.queue_rules import DISPLACED, NEVER_QUEUED, QUEUE_FULL, WAITING_TIMEOUT
@@ -523,6 +523,13 @@ class Dispatcher(Generic[RequestT]):
             else:
                 self._dispatch(request, group)
 
+    def switch_to(self, request: RequestT, planned: Attempt) -> None:
+        """Take a stream off its group for an attempt that another group runs already (`core.planned_moves`)."""
+        self._take_off(request, Cause.FAILOVER)
+        request.cause = Cause.FAILOVER
+        request.preferred_group = None
+        self._dispatch(request, planned.group, planned)
+
     def _take_off(self, request: RequestT, cause: Cause) -> None:
         request.kv_holder = self.demand(request, cause).kv_holder
         if cause is not Cause.RETRY:  # the group has ended that attempt itself
@@ -650,7 +657,7 @@ class Dispatcher(Generic[RequestT]):
         else:
             self._hold_accepted(request)
 
-    def _dispatch(self, request: RequestT, group: int) -> None:
+    def _dispatch(self, request: RequestT, group: int, planned: Attempt | None = None) -> None:
         entry = request.entry
         if entry.redirects:
             self.redirected.add(entry.rid)
@@ -658,14 +665,15 @@ class Dispatcher(Generic[RequestT]):
             self.events.redirected(entry.rid, group=group, epoch=epoch, delivered_tokens=request.delivered_tokens)
         elif not entry.handoffs:
             self.events.dispatched(entry.rid)
-        self._send(request, group)
+        self._send(request, group, planned)
 
-    def _send(self, request: RequestT, group: int) -> None:
+    def _send(self, request: RequestT, group: int, planned: Attempt | None = None) -> None:
         entry, channel, router = request.entry, self.groups.channel(group), self.groups.router
         if request.call is not None:
             request.call.begun = True
         self._note_weights(request, channel.lifecycle)
-        attempt = self.journal.begin_attempt(entry, group, channel.epoch, clock.monotonic(), channel.lifecycle.weights)
+        weights = channel.lifecycle.weights
+        attempt = self.journal.begin_attempt(entry, group, channel.epoch, clock.monotonic(), weights, planned)
         if channel.lifecycle.known.marks:
             self.journal.add_marks(entry, channel.lifecycle.known.marks)
         request.found_group_full = router.load_of(group).is_full
@@ -675,6 +683,8 @@ class Dispatcher(Generic[RequestT]):
             self.waiting.reservations.stream_waits(channel.lifecycle, request.priority)
         if entry.strikes:
             self.detector.limits.on_dispatch(channel.lifecycle, [strike.incident for strike in entry.strikes])
+        if planned is not None:
+            return
         try:
             message = request.for_attempt(attempt, channel.remote)
             for hook in () if request.is_relayed else self.hooks:

@@ -17,6 +17,7 @@ from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.placement import Cause
+from sglang_kevlar.core.planned_moves import PlannedMoves
 from sglang_kevlar.core.stall_relief import StallRelief
 
 #: seconds between two tries to migrate requests that stayed, because no other group served or could resume them
@@ -44,8 +45,12 @@ class Drainer:
     #: the groups whose requests have left during a stall, until they are healthy again
     _relieved: set[Channel] = field(default_factory=set, init=False)
 
+    def __post_init__(self) -> None:
+        self.planned = PlannedMoves(self.dispatcher, self.lock, self.is_due)
+
     async def poll(self) -> None:
         """Migrate the requests of draining groups, now or as soon as another group serves."""
+        self.planned.poll()
         await self._follow_recoveries()
         before, self._tried = self._tried, {}
         for channel in list(self.groups.channels.values()):
@@ -72,7 +77,7 @@ class Drainer:
 
         A request that cannot be resumed stays and finishes there, or is refused if ``as_lost``. So does a request
         that fits no other serving group, whatever ``as_lost`` says. In a handover, a request stays while no other group
-        would run it at once.
+        would run it at once. A stream stays until its target has accepted it, if it can (`core.planned_moves`).
         """
         async with self.lock:
             channel = self.groups.channels.get(group)
@@ -86,7 +91,7 @@ class Drainer:
             if targets := self._plan(channel, going):
                 ends_by_itself = channel.lifecycle.is_exiting or bool(channel.lifecycle.ending)
                 self._migrate(channel, targets, cause, "left" if ends_by_itself else "operator")
-            return len(requests) - len(targets)
+            return len(self.dispatcher.requests_on(group, channel.epoch))
 
     def _plan(self, channel: Channel, going: list[InFlight]) -> dict[InFlight, int | None]:
         """Which of these requests leave now, and for which group. None leaves that to the hold queue."""
@@ -95,8 +100,18 @@ class Drainer:
         if channel.handover is not None and not may_be_broken:
             return self._targets(going) if channel.handover.begin() else {}
         has_time = _has_time_left(lifecycle) or self.groups.is_borrowing()  # a borrowed group has no queue
-        planned = {each: None for each in going if each.entry.had_token and (has_time or self._risks_weights(each))}
+
+        def needs_target(request: InFlight) -> bool:
+            is_careful = has_time or self._holds_on(request, lifecycle) or self._risks_weights(request)
+            return request.entry.had_token and is_careful
+
+        planned = dict.fromkeys(filter(needs_target, going))
         return self._targets([*planned]) | {each: None for each in going if each not in planned}
+
+    def _holds_on(self, request: InFlight, origin: GroupLifecycle) -> bool:
+        """Whether a request of a draining group stays there until its target has accepted it."""
+        is_sound = not origin.is_stalled and "audit" not in origin.known.drains
+        return is_sound and self.is_due(origin) and self.planned.applies_to(request)
 
     def _risks_weights(self, request: InFlight) -> bool:
         """Whether the hold queue could send a stream to weights that it must not move to by choice."""
@@ -193,9 +208,14 @@ class Drainer:
         """A group for each of these requests that a healthy group would run at once. Streams get theirs first."""
         loads = self.groups.takers().values()
         free = [copy.copy(load) for load in loads if load.has_place and not load.lifecycle.suspicions]
+        by_group = {load.lifecycle.group: load for load in free}
+        for request, attempt in self.planned.pending():
+            if attempt.group in by_group:
+                by_group[attempt.group].add(attempt.reserved_tokens, request.adapter)
         targets: dict[InFlight, int | None] = {}
         for request in sorted(requests, key=lambda each: (not each.entry.delivered, -each.entry.context_tokens)):
-            able = [load for load in free if load.can_run(request.entry.reserved_tokens, request.adapter)]
+            untried = (load for load in free if self.planned.may_try(request, load.lifecycle))
+            able = [load for load in untried if load.can_run(request.entry.reserved_tokens, request.adapter)]
             if (target := self.dispatcher.target_for(request, Cause.FAILOVER, able)) is not None:
                 targets[request] = target.lifecycle.group
                 target.add(request.entry.reserved_tokens, request.adapter)
@@ -219,7 +239,10 @@ class Drainer:
             host=channel.place.host,
         )
         for request in leavers:
-            dispatcher.relocate(request, Cause.FAILOVER, targets[request])
+            if (target := targets[request]) is not None and self._holds_on(request, channel.lifecycle):
+                self.planned.begin(request, target)
+            else:
+                dispatcher.relocate(request, Cause.FAILOVER, target)
         dispatcher.pump()
 
     def _has_target(self, request: InFlight, must_leave: bool = False) -> bool:

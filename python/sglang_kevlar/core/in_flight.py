@@ -223,6 +223,11 @@ class InFlight(ABC):
         return False
 
     @property
+    def can_withhold_output(self) -> bool:
+        """Whether its attempt can run on unseen while another group is asked to resume it (`core.planned_moves`)."""
+        return False
+
+    @property
     def constraint(self) -> WeightsConstraint | None:
         return None if self.call is None else self.call.constraint
 

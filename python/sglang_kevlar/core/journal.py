@@ -199,22 +199,32 @@ class Journal:
         self._entries[rid] = entry
         return entry
 
+    def plan_attempt(self, entry: Entry, group: int, epoch: int, now: float) -> Attempt:
+        """Make an attempt that can add no token before `begin_attempt` gets it."""
+        self._next_attempt += 1
+        # SGLang aborts all ids that begin with the given one. The end mark keeps attempt 1 from aborting attempt 12.
+        end = MIGRATED_SUFFIX if entry.was_accepted or entry.was_held else ";"
+        wire_rid = f"{self.mark}{entry.rid}{WIRE_SEPARATOR}{self._incarnation}.{self._next_attempt}{end}"
+        return Attempt(wire_rid, group, epoch, entry.reserved_tokens, now)
+
     def begin_attempt(
-        self, entry: Entry, group: int, epoch: int, now: float = 0.0, weights: WeightsName | None = None
+        self,
+        entry: Entry,
+        group: int,
+        epoch: int,
+        now: float = 0.0,
+        weights: WeightsName | None = None,
+        planned: Attempt | None = None,
     ) -> Attempt:
         """The request goes to an epoch of a group that has ``weights``. It must not be on any group."""
         assert self._entries.get(entry.rid) is entry, f"request {entry.rid} is not open"
         assert entry.attempt is None, f"request {entry.rid} already runs on group {entry.attempt}"
         has = self.weights if weights is None else weights
         assert not entry.delivered or entry.weights == has, f"request {entry.rid} continues with other weights"
-        self._next_attempt += 1
-        # SGLang aborts all ids that begin with the given one. The end mark keeps attempt 1 from aborting attempt 12.
-        end = MIGRATED_SUFFIX if entry.was_accepted or entry.was_held else ";"
-        wire_rid = f"{self.mark}{entry.rid}{WIRE_SEPARATOR}{self._incarnation}.{self._next_attempt}{end}"
         entry.started = entry.had_token = entry.is_progress_presumed = False
-        entry.attempt = Attempt(wire_rid, group, epoch, entry.reserved_tokens, now)
+        entry.attempt = planned or self.plan_attempt(entry, group, epoch, now)
         entry.weights = has
-        self._by_wire[wire_rid] = entry
+        self._by_wire[entry.attempt.wire_rid] = entry
         return entry.attempt
 
     def serves(self, weights: WeightsName) -> bool:

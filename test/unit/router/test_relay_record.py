@@ -9,7 +9,7 @@ import tracemalloc
 import zlib
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import pytest
@@ -20,6 +20,7 @@ from kevlar_testing.fakes.relay_world import (
     Router,
     count_to,
     counting,
+    crash,
     error_of,
     eventually,
     respond_with,
@@ -30,9 +31,11 @@ from kevlar_testing.fakes.relay_world import (
 )
 from kevlar_testing.fakes.scripted_http import CHUNKED, ReceivedRequest, ScriptedHttpServer, Write, chunk
 from sglang_kevlar.core.eligibility import MAX_REFUSALS
+from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.pod_protocol import carried_record
 from sglang_kevlar.pod_protocol.carried_record import COUNTS_LINE_START, KEEP_ALIVE_LINE, VOID_LINE, ResumePoint
-from sglang_kevlar.router.relay import direct_path
+from sglang_kevlar.pod_protocol.request_report import ATTEMPT_HEADER
+from sglang_kevlar.router.relay import direct_path, planned_attempt
 from sglang_kevlar.router.relay.record import CarriedRecord
 from sglang_kevlar.router.relay.resume import sse
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
@@ -279,10 +282,10 @@ async def test_a_drain_moves_a_stream_with_its_record_or_leaves_it_exact(refusal
     async with fleet(Pod(events, 20, proceed), Pod(events, refusal=refusal)) as (ours, (first, second)):
         response = await ours.begin(CHAT, GRAMMAR).until(lambda got: len(got.events) == 20)
         await ours.core.drain_group(0, 0)
-        await eventually(lambda: resumes(first if refusal else second))
+        await eventually(lambda: resumes(second))
         proceed.set()
         assert (await response.end()).body == b"".join(events)
-    assert (resumes(first), resumes(second)) == (1 if refusal else 0, 1)
+    assert (resumes(first), resumes(second)) == (0, 1)
 
 
 LINKED = count_to(TOKENS) | {"image_data": "https://images.example/a.png?expires=1"}
@@ -295,7 +298,8 @@ async def test_a_drain_leaves_a_stream_whose_media_would_be_downloaded_again(req
     async with fleet(Pod(GENERATED, 20, proceed), Pod(GENERATED)) as (ours, (_, second)):
         response = await ours.begin("/generate", request_).until(lambda got: len(got.events) == 20)
         await ours.core.drain_group(0, 0)
-        assert await ours.relay._failover.drainer.migrate_away(0) == (0 if moves else 1)
+        await ours.relay._failover.drainer.migrate_away(0)
+        await eventually(lambda: not any(ours.relay._failover.drainer.planned.pending()))
         proceed.set()
         assert (await response.end()).body == b"".join(GENERATED)
     assert resumes(second) == moves
@@ -405,16 +409,152 @@ async def test_other_features_of_inline_media_prove_no_difference():
 
 
 @pytest.mark.parametrize("origin_refuses", [False, True])
-async def test_a_drain_towards_another_template_does_not_end_the_stream(origin_refuses):
+async def test_a_move_that_has_let_go_towards_another_template_does_not_end_the_stream(origin_refuses):
     proceed = asyncio.Event()
     origin = replace(NEW_TEMPLATE, refusal=409 * origin_refuses, stops_at=20, proceed=proceed)
     async with fleet(origin, NEW_TEMPLATE) as (ours, (first, _)):
         response = await ours.begin("/generate", count_to(TOKENS)).until(lambda got: len(got.events) == 20)
-        await ours.core.drain_group(0, 0)
+        dispatcher = ours.relay._failover.dispatcher
+        dispatcher.relocate(*dispatcher.in_flight.values(), Cause.RELIEF, 1)
         await eventually(lambda: resumes(first))
         proceed.set()
         assert tokens_of(await response.end()) == [*range(1, TOKENS + 1)]
     assert (b"another prompt" in response.body) == origin_refuses
+
+
+# ---- a planned move holds on until its target has accepted
+
+
+@dataclass
+class Target(Pod):
+    """It takes a record, waits for `go`, and then responds with ``then``."""
+
+    then: Callable | None = None
+    is_asked: asyncio.Event = field(default_factory=asyncio.Event)
+    go: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def __call__(self, asked: ReceivedRequest, write: Write) -> None:
+        if RESUME in asked.headers:
+            self.is_asked.set()
+            await self.go.wait()
+        await (self.then if self.then and RESUME in asked.headers else super().__call__)(asked, write)
+
+
+def beginning_with(data: bytes, crashes: bool = False) -> Callable:
+    async def respond(asked: ReceivedRequest, write: Write) -> None:
+        await write(HEAD + chunk(data))
+        await (crash(asked, write) if crashes else asyncio.Event().wait())
+
+    return respond
+
+
+#: what a pod that samples would have sent after the 20th event
+SAMPLED = [*GENERATED[:20], *(token_event(n + 101, n, n == TOKENS - 1) for n in range(20, TOKENS)), sse.DONE]
+QUEUE_IS_FULL = sse.encode({"error": {"message": "The request queue is full.", "code": 503}})
+
+
+@asynccontextmanager
+async def moving(target: Target, *others: Pod, by_socket: bool = False) -> AsyncIterator[Any]:
+    """Yields the body of a stream whose drained origin has generated on, while ``target`` has yet to respond."""
+    proceed, has_run_on = asyncio.Event(), asyncio.Event()
+
+    class Origin(Pod):
+        async def __call__(self, asked: ReceivedRequest, write: Write) -> None:
+            async def write_and_tell(data: bytes) -> None:
+                await write(data)
+                if b"k:[30]" in data:
+                    has_run_on.set()
+
+            await super().__call__(asked, write_and_tell)
+
+    async def body() -> bytes:
+        if by_socket:
+            return (await ours.ask_by_socket("/generate", count_to(TOKENS))).content
+        return (await ours.ask("/generate", count_to(TOKENS))).body
+
+    async with fleet(Origin(GENERATED, 20, proceed), target, *others) as (ours, workers):
+        response, requests = asyncio.ensure_future(body()), ours.relay._failover.dispatcher.in_flight
+        await eventually(lambda: [each.delivered_tokens for each in requests.values()] == [20])
+        await ours.core.drain_group(0, 0)
+        await asyncio.wait_for(target.is_asked.wait(), 20)
+        proceed.set()
+        await asyncio.wait_for(has_run_on.wait(), 20)
+        yield ours, workers, response
+
+
+@pytest.mark.parametrize("by_socket", [False, True], ids=["usual path", "direct path"])
+async def test_a_client_gets_only_the_continuation_of_a_target_that_accepts(by_socket):
+    async with moving(target := Target(SAMPLED), by_socket=by_socket) as (ours, (_, second), response):
+        target.go.set()
+        assert await response == b"".join(SAMPLED)
+        assert [(each["kind"], each["redirected"], each["pending"]) for each in await failovers(ours)] == [
+            ("operator", 1, 0)
+        ]
+    assert resumes(second) == 1 and ATTEMPT_HEADER.decode() in second.asked[-1].headers
+
+
+@pytest.mark.parametrize(
+    "then",
+    [
+        pytest.param(NEW_TEMPLATE, id="has another template"),
+        pytest.param(NEW_KEY, id="has another key"),
+        pytest.param(respond_with(503), id="shuts down"),
+        pytest.param(beginning_with(b"k:[20]\n" + QUEUE_IS_FULL), id="is full"),
+        pytest.param(crash, id="crashes"),
+        pytest.param(beginning_with(b"k:[20]\n" + SAMPLED[20][:30], crashes=True), id="crashes within an event"),
+        pytest.param(beginning_with(KEEP_ALIVE_LINE), id="keeps it queued"),
+    ],
+)
+async def test_a_stream_finishes_unchanged_on_its_origin_if_the_target(then, monkeypatch):
+    monkeypatch.setattr(planned_attempt, "ACCEPT_TIMEOUT_S", 1.0)
+    async with moving(target := Target(SAMPLED, then=then)) as (ours, (first, _), response):
+        target.go.set()
+        assert await response == b"".join(GENERATED)
+        assert not any(each["redirected"] or each["pending"] for each in await failovers(ours))
+    assert not resumes(first)
+
+
+@pytest.mark.parametrize(("then", "asked"), [(NEW_KEY, MAX_REFUSALS), (crash, 1)], ids=["refusal", "crash"])
+async def test_a_planned_move_asks_three_targets_and_none_after_a_crash(then, asked):
+    proceed, targets = asyncio.Event(), [Target(SAMPLED, then=then) for _ in range(4)]
+    async with fleet(Pod(GENERATED, 20, proceed), *targets) as (ours, workers):
+        response = await ours.begin("/generate", count_to(TOKENS)).until(lambda got: len(got.events) == 20)
+        drainer = ours.relay._failover.drainer
+        await ours.core.drain_group(0, 0)
+        for target in targets:
+            target.go.set()
+        for _ in targets:
+            assert await drainer.migrate_away(0) == 1
+            await eventually(lambda: not any(drainer.planned.pending()))
+        proceed.set()
+        assert (await response.end()).body == b"".join(GENERATED)
+    assert sum(map(resumes, workers)) == asked
+
+
+async def test_a_stream_whose_origin_is_killed_during_the_move_fails_over_from_what_its_client_has():
+    async with moving(target := Target(SAMPLED)) as (_, (first, second), response):
+        first.crash()
+        await eventually(lambda: resumes(second) == 2 and second.left.is_set())
+        target.go.set()
+        assert await response == b"".join(SAMPLED)
+
+
+async def test_a_move_is_dropped_if_its_drain_has_ended_before_the_target_accepts():
+    async with moving(target := Target(SAMPLED)) as (ours, _, response):
+        await ours.core.undrain_group(0)
+        target.go.set()
+        assert await response == b"".join(GENERATED)
+
+
+async def test_a_client_that_leaves_during_a_move_ends_its_request_on_both_pods():
+    proceed, target = asyncio.Event(), Target(SAMPLED)
+    async with fleet(Pod(GENERATED, 20, proceed), target) as (ours, workers):
+        response = await ours.begin("/generate", count_to(TOKENS)).until(lambda got: len(got.events) == 20)
+        await ours.core.drain_group(0, 0)
+        await eventually(target.is_asked.is_set)
+        await response.leave()
+        await eventually(lambda: all(each.left.is_set() for each in workers))
+        await eventually(lambda: not ours.relay._failover.drainer.planned._moves)
 
 
 async def test_records_count_against_the_memory_limit_and_leave_half_of_it_to_transcripts(caplog):

@@ -40,7 +40,7 @@ from sglang_kevlar.router.relay.resume.stream import (
     WorkerRefusedError,
 )
 from sglang_kevlar.router.relay.resume.transcript import TranscriptLostError
-from sglang_kevlar.router.relay.worker_client import WorkerClient, runs_model
+from sglang_kevlar.router.relay.worker_client import RecordExchange, WorkerClient, runs_model
 from sglang_kevlar.router.relay.worker_events import ERROR_EVENT, FaultGate, fault_in_body
 from sglang_kevlar.router.shared.media import UNCHECKED_MEDIA
 from sglang_kevlar.router.workers import faults
@@ -87,6 +87,9 @@ class RelayAttempt(ChannelTask):
         self._is_on_short_worker = False
         #: whether the response is one document that is too large to buffer
         self._is_large_body = False
+        #: see `RelayedRequest.withhold_output`
+        self._is_withheld = False
+        self._has_had_turn = False
 
     def _is_current(self) -> bool:
         """False once the attempt is fenced, or the request has ended."""
@@ -101,6 +104,13 @@ class RelayAttempt(ChannelTask):
         channel.paths[self.rid] = request.job.http.path
         if request.job.http.path == NATIVE_PATH:
             worker.on_abort = request.withheld_abort.keep_event
+        try:
+            await self._serve()
+        finally:
+            del self._worker  # break the reference cycle, which would keep the body until the next garbage collection
+
+    async def _serve(self) -> None:
+        request, channel, worker = self._request, self._channel, self._worker
         if self._entry.redirects:
             report = MigrationReport(self._context.events, self._entry, request.job.http.path, channel.server)
             request.migration = worker.migration = report
@@ -108,12 +118,10 @@ class RelayAttempt(ChannelTask):
         try:
             if previous is not None:
                 await asyncio.wait([previous])  # it is cancelled, and must let go of the stream first
-            self._response.on_congestion = lambda: worker.set_reading(not self._response.is_congested)
-            self._response.on_congestion()
-            needs_prefill = request.kv_holder != channel.group
-            if self._entry.redirects and request.events and needs_prefill:
-                priority = request.job.http.fields.get("priority")
-                await channel.admit_migrated(self.rid, request.prompt.tokens + request.events, priority)
+            self._response.on_congestion = self._update_reading
+            self._update_reading()
+            if self._entry.redirects and not self._has_had_turn:
+                await self._wait_for_turn()
             await self._run_with_resends()
         except (CannotResumeError, TranscriptLostError) as why:
             may_return = isinstance(why, CannotResumeError) and request.origin is not None
@@ -128,7 +136,18 @@ class RelayAttempt(ChannelTask):
                 self._context.failover.dispatcher.fail(self._entry.rid, error)
         finally:
             self._response.on_congestion = lambda: None
-            del self._worker  # break the reference cycle, which would keep the body until the next garbage collection
+
+    async def _wait_for_turn(self) -> None:
+        """Wait until the worker may resume one more migrated stream."""
+        request, channel = self._request, self._channel
+        self._has_had_turn = True
+        needs_prefill = request.kv_holder != channel.group
+        if request.events and needs_prefill:
+            priority = request.job.http.fields.get("priority")
+            await channel.admit_migrated(self.rid, request.prompt.tokens + request.events, priority)
+
+    def _update_reading(self) -> None:
+        self._worker.set_reading(not (self._response.is_congested or self._is_withheld))
 
     async def _run_with_resends(self) -> None:
         """Returns when the request has ended. If it leaves this worker, the task is cancelled."""
@@ -254,6 +273,14 @@ class RelayAttempt(ChannelTask):
                 connection.bypass = direct.copy if record is None else direct.copy_without_record
                 self._request.unrecorded_events = direct.count_unrecorded
 
+        def withhold_output(is_withheld: bool) -> None:
+            self._is_withheld = is_withheld
+            if self._is_current():
+                self._update_reading()
+                if direct is not None:
+                    direct.flush()
+
+        self._request.withhold_output = None if record is None else withhold_output
         # A refusal that the router expects is returned as the worker sends it, without the headers of relay mode.
         if stream.has_early_headers and not response.is_open and self._request.job.reason != "refused":
             response.open(self._headers(connection))
@@ -265,6 +292,7 @@ class RelayAttempt(ChannelTask):
             )
         finally:
             self._request.unrecorded_events = int
+            self._request.withhold_output = None
             # The transcript of a request that has ended is freed.
             if direct is not None and self._context.failover.journal.get(entry.rid) is entry:
                 direct.flush()
@@ -389,11 +417,10 @@ class RelayAttempt(ChannelTask):
     # ---- the client has part of a stream -------------------------------------------------------------------------
 
     async def _resume(self) -> None:
-        stream, first_facts = self._request.stream, self._request.first_facts
-        assert stream is not None and first_facts is not None, "other responses that have started are not resumed"
+        stream = self._request.stream
+        assert stream is not None, "other responses that have started are not resumed"
         if not stream.is_complete:
-            if difference := self._channel.server.difference(first_facts):
-                raise CannotResumeError(f"{self._channel.http.url} serves another model: {difference}")
+            self._check_model()
             self._worker.event_end = stream.event_end
             self._worker.on_marks = partial(self._context.failover.journal.add_marks, self._entry)
             if not await self._resume_from_record(stream):
@@ -405,16 +432,24 @@ class RelayAttempt(ChannelTask):
                 await stream.resume(self._worker, self)
         self._finish()
 
+    def _check_model(self) -> None:
+        """Raises CannotResumeError if this worker does not serve the model that has begun the stream."""
+        assert self._request.first_facts is not None
+        if difference := self._channel.server.difference(self._request.first_facts):
+            raise CannotResumeError(f"{self._channel.http.url} serves another model: {difference}")
+
+    def _rest_of_stream(self, stream: RelayedStream, record: CarriedRecord) -> RecordExchange:
+        request, earlier_events = self._request, self._request.events
+        return self._worker.forward_with_record(stream.first_body, record, lambda: request.events - earlier_events)
+
     async def _resume_from_record(self, stream: RelayedStream) -> bool:
         """Have the worker continue the stream as if its connection had never broken. Returns False if it cannot."""
         request, record = self._request, self._request.record
         if record is None:
             return False
         if record.is_usable and self._channel.server.writes_records:
-            earlier_events = request.events
-            rest = self._worker.forward_with_record(stream.first_body, record, lambda: request.events - earlier_events)
             try:
-                async with rest as connection:
+                async with self._rest_of_stream(stream, record) as connection:
                     request.proven_difference = ""
                     await self._forward_stream(connection, stream, None)
                 return True

@@ -36,6 +36,11 @@ _COUNTS = re.compile(rb"%b(\d{1,10}) (\d{1,10})\n" % re.escape(COUNTS_LINE_START
 _LATER_LINE = re.compile(rb"\n[%b:]" % LINE_START[:1])
 
 
+def without_lines(data: bytes) -> bytes:
+    """Return the events among these whole events and lines."""
+    return _NO_EVENT.sub(b"", data)
+
+
 class CarriedRecord:
     """The lines of one response, over all its attempts. Beyond a bound the stream continues without a record."""
 
@@ -65,7 +70,7 @@ class CarriedRecord:
             return data[end:]
         for line in filter(None, _NO_EVENT.findall(data)):
             self._take_line(line)
-        return _NO_EVENT.sub(b"", data)
+        return without_lines(data)
 
     def _take_line(self, line: bytes) -> None:
         if line == VOID_LINE:
@@ -93,10 +98,13 @@ class CarriedRecord:
         self._event_bytes += len(events)
         self._event_crc = zlib.crc32(events, self._event_crc)
 
+    @property
+    def point(self) -> ResumePoint:
+        return ResumePoint(len(self._lines), self._event_bytes, self._event_crc)
+
     def resume_request(self) -> tuple[bytes, bytearray]:
         """The header lines, and what goes in front of the body. That is no copy, which no budget would count."""
-        point = ResumePoint(len(self._lines), self._event_bytes, self._event_crc)
-        return b"%b%b: %b\r\n" % (ASK_HEADER, RESUME_HEADER, point.encode()), self._lines
+        return b"%b%b: %b\r\n" % (ASK_HEADER, RESUME_HEADER, self.point.encode()), self._lines
 
     def drop(self) -> None:
         """Free the lines, and keep no later ones."""

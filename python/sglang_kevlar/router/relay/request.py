@@ -85,6 +85,8 @@ class RelayedRequest(InFlight):
         self.events = 0
         #: how many more it has received that the direct path has not recorded yet
         self.unrecorded_events: Callable[[], int] = int
+        #: Stops or continues the output of the current attempt. None unless that is a stream which carries a record.
+        self.withhold_output: Callable[[bool], None] | None = None
         #: of the last attempt; None unless the request has migrated
         self.migration: MigrationReport | None = None
         self.withheld_abort = WithheldAbort()
@@ -128,6 +130,10 @@ class RelayedRequest(InFlight):
     @property
     def target_compares_weights(self) -> bool:
         return self.resumes_from_record
+
+    @property
+    def can_withhold_output(self) -> bool:
+        return self.withhold_output is not None and self.entry.had_token and self.resumes_from_record
 
     @property
     def migrates_without_loss(self) -> bool:

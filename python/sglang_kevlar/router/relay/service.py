@@ -15,6 +15,7 @@ from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.queue_rules import NEVER_QUEUED
 from sglang_kevlar.http_common import client_connection, request_ids
@@ -28,6 +29,7 @@ from sglang_kevlar.router.relay.attempt import RelayAttempt, RelayContext
 from sglang_kevlar.router.relay.client_response import ClientResponse
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.mode_report import ModeReport
+from sglang_kevlar.router.relay.planned_attempt import PlannedAttempt
 from sglang_kevlar.router.relay.request import RelayedRequest, RelayJob
 from sglang_kevlar.router.relay.resume import coverage, probe
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
@@ -94,7 +96,7 @@ class Relay(RequestHooks):
         #: one probe runs at a time, because each does nothing once another one has succeeded
         self._probe_lock = asyncio.Lock()
         context = RelayContext(failover, events, stalls.latency, stalls.detector, self.modes, self.settings)
-        self._make_attempt = partial(RelayAttempt, context)
+        self._make_attempt = partial(_attempt_task, context)
         #: for a graceful shutdown
         self.responses = RelayedResponses()
         failover.hooks += [self, SiblingHolders(failover.groups)]
@@ -208,6 +210,11 @@ class Relay(RequestHooks):
         workers = [*self.workers.values()]
         problems = await asyncio.gather(*(_problem_at(worker, request, self._args) for worker in workers))
         return {worker.url: problem for worker, problem in zip(workers, problems, strict=True) if problem}
+
+
+def _attempt_task(context: RelayContext, request: RelayedRequest, attempt: Attempt) -> RelayAttempt:
+    task_type = RelayAttempt if request.entry.attempt is attempt else PlannedAttempt
+    return task_type(context, request, attempt)
 
 
 async def _problem_at(worker: ExternalWorker, request: HttpRequest, args: KevlarArgs) -> str:

@@ -18,7 +18,7 @@ from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.migration_report import MigrationReport
 from sglang_kevlar.router.relay.prompt_estimate import PromptEstimate
-from sglang_kevlar.router.relay.record import ASK_HEADER, CarriedRecord
+from sglang_kevlar.router.relay.record import ASK_HEADER, CarriedRecord, without_lines
 from sglang_kevlar.router.relay.resume import routes
 from sglang_kevlar.router.relay.resume.stream import OtherPromptError, OtherWeightsError, WorkerRefusedError
 from sglang_kevlar.router.relay.worker_events import FaultGate, WholeEvents
@@ -33,6 +33,7 @@ from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, NATIVE_PATH, WorkerChannel
 
 Exchange: TypeAlias = AbstractAsyncContextManager[tuple[int, ServerConnection]]
+RecordExchange: TypeAlias = AbstractAsyncContextManager[ServerConnection]
 
 #: the routes whose requests can name a DP rank
 _GENERATION_PATHS = ("/generate", "/v1/completions", "/v1/chat/completions")
@@ -198,6 +199,32 @@ class WorkerClient:
                 await self._check_polled_label(connection)
             yield connection
 
+    async def wait_for_output(self, connection: ServerConnection) -> None:
+        """Wait for the first event of `forward_with_record`, and leave it in the connection.
+
+        Raises WorkerRefusedError if that event reports a fault, and ConnectionError if none comes.
+        """
+        found: list[Fault | None] = []
+        gate = FaultGate(
+            self._http.path,
+            is_decode_worker=self._channel.pairs is not None,
+            take=lambda _: found.append(None),
+            on_fault=lambda fault, _: found.append(fault),
+            has_output=lambda: False,
+        )
+
+        def has_event(data: bytes) -> bool:
+            if events := without_lines(data):
+                gate.feed(events)
+            return bool(found)
+
+        with self._channel.partial_events.buffer() as partial:
+            await connection.peek(WholeEvents(self.event_end, has_event, partial, self._channel.partial_events).feed)
+        if found and (fault := found[0]) is not None:
+            raise WorkerRefusedError(fault.status, fault.message)
+        if not found or (connection.is_lost and not connection.is_complete):
+            raise ConnectionError(f"the stream of {self._channel.http.url} has ended early")
+
     def _check_refusal_cause(self, cause: bytes | None) -> None:
         """Raises if the worker has proven a difference."""
         url = self._channel.http.url
@@ -269,7 +296,8 @@ class WorkerClient:
         channel.check_label(self._rid, await channel.poll_label())
 
     async def _refused(self, status: int, content: Any) -> NoReturn:
-        await self.check_status(status, content)
+        if self._is_current():  # the core knows no fault of a planned attempt
+            await self.check_status(status, content)
         raise WorkerRefusedError(status, message_of(content, status))
 
     def _own_headers(self) -> bytes:

@@ -161,8 +161,8 @@ class WorkerMonitor:
         drainer = self._drainer()
         if not self.facts.is_kevlar or drainer is None or self.channel is None:
             return b""
-        request = drainer.dispatcher.find(wire_rid, self.channel)
-        return b"" if request is None else self._pod_requests.header_line(request)
+        request = drainer.dispatcher.find(wire_rid, self.channel) or drainer.planned.find(wire_rid)
+        return b"" if request is None else self._pod_requests.header_line(request, wire_rid)
 
     async def is_alive(self, lifecycle: GroupLifecycle, was_misrouted: bool = False) -> bool:
         """Whether the worker is alive after a request has failed there. Waits until it responds or its epoch ends.

@@ -36,11 +36,11 @@ class PodRequests:
         #: of those that it has named as lent, by wire id
         self._lent: dict[str, _Progress] = {}
 
-    def header_line(self, request: InFlight) -> bytes:
-        return RouterAttempt(self._secret_of(request), _has_failed_elsewhere(request)).header_line
+    def header_line(self, request: InFlight, wire_rid: str) -> bytes:
+        return RouterAttempt(self._secret_of(wire_rid), _has_failed_elsewhere(request)).header_line
 
-    def _secret_of(self, request: InFlight) -> bytes:
-        return hashlib.blake2b(request.attempt.wire_rid.encode(), key=self._key, digest_size=12).hexdigest().encode()
+    def _secret_of(self, wire_rid: str) -> bytes:
+        return hashlib.blake2b(wire_rid.encode(), key=self._key, digest_size=12).hexdigest().encode()
 
     def is_news(self, of_pod: SiblingReport) -> bool:
         """False while nothing fails, so that a poll then visits no request."""
@@ -53,7 +53,7 @@ class PodRequests:
         lent_before, self._lent = self._lent, {}
         for request in requests:
             attempt = request.attempt
-            report = of_pod.requests.get(RouterAttempt(self._secret_of(request)).name)
+            report = of_pod.requests.get(RouterAttempt(self._secret_of(attempt.wire_rid)).name)
             if report is None:
                 request.pod_reports.pop(attempt, None)
                 continue
