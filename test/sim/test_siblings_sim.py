@@ -260,6 +260,11 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
     ),
     "warm-up": (rules.new_version_crashes, (SiblingsPlugin, "_why_not_borrow", returning("")), "becomes ready"),
     "returns are bounded": (rules.lender_returns_everything, (borrower, "MAX_RETURNS", math.inf), "circles"),
+    "each lender is asked once for an adapter": (
+        rules.one_lender_has_each_adapter,
+        (Borrower, "_usable_for", lambda self, request: [*self._usable()][:1]),
+        "misses the lender",
+    ),
     "both count KV alike": (
         rules.open_ended_stream_needs_more_kv_than_is_spare,
         (borrower, "MAX_RESERVED_TOKENS", 0),

@@ -71,6 +71,11 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         names = [name for name in self.__struct_fields__ if name not in ("other", "flags")]
         return {name: getattr(self, name) for name in names} | self.other
 
+    def without_adapters(self) -> Configuration:
+        """The configuration of a launch whose adapters are compared for each request (`siblings.adapter_ids`)."""
+        other = {name: value for name, value in self.other.items() if name not in ("lora_paths", ADAPTER_FILES)}
+        return msgspec.structs.replace(self, other=other)
+
     @property
     def tensor_format(self) -> str:
         """A digest that two groups share only if one may copy the other's weights and KV cache.

@@ -6,7 +6,7 @@ Borrowing must not spread a failure. So these requests wait for their own replic
 * a request that has failed here, and on another server before our router sent it;
 * the other requests of such a request's call, which is why one call uses only one sibling at a time;
 * after a crash from load, new requests except short ones, and streams that would form a like batch on a lender;
-* requests that lenders have returned or lost too often;
+* requests that lenders have returned or lost too often, or whose LoRA adapter no lender has;
 * requests that a lender could not hand back, because they cannot resume.
 """
 
@@ -16,6 +16,7 @@ import logging
 import math
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.batch_limits import may_be_load
@@ -95,6 +96,8 @@ class Borrower(Borrowing, RequestHooks):
         self._lender_of: dict[Call, Channel] = {}
         #: the calls with a suspect, each with the incidents of lenders that made it one
         self._suspect_calls: dict[Call, set[Incident]] = {}
+        #: the replicas that have returned a request because they lack its adapter
+        self._lacking_adapter: WeakKeyDictionary[InFlight, frozenset[Channel | None]] = WeakKeyDictionary()
         self._has_waiting_streams = False
         #: The streams that are yet to leave a stalled own replica, with their KV. Found at most once in each poll.
         self._stalled_streams: dict[InFlight, int] | None = None
@@ -117,7 +120,7 @@ class Borrower(Borrowing, RequestHooks):
         if not is_stream and self._may_repeat_crash(request.entry.prompt_tokens):
             return
         only = self._only_lender_for(request)
-        for sibling in self._usable():
+        for sibling in self._usable_for(request):
             is_open = is_stream or sibling.offer.takes_new_requests
             is_allowed = only is None or only is sibling.channel
             if is_open and is_allowed and self._fits(request, sibling) and self._keeps_batch_limit(request, sibling):
@@ -171,6 +174,8 @@ class Borrower(Borrowing, RequestHooks):
         cannot_return = entry.non_resumable_reason is not None or entry.bound_to is not None
         was_refused = any(lifecycle.known.is_borrowed for lifecycle in request.refused_by)
         if cannot_return or was_refused or request.is_probe or self._has_tried_too_often(request):
+            return True
+        if request in self._lacking_adapter and not self._usable_for(request):
             return True
         if self._has_failed_here(request) and self._has_failed_elsewhere(request):
             return True
@@ -238,7 +243,8 @@ class Borrower(Borrowing, RequestHooks):
         if self.is_unlendable(request):
             return None
         is_too_long = self._may_repeat_crash(request.entry.prompt_tokens)
-        return self._tokens_to_start(request).bit_length(), is_too_long, self._only_lender_for(request)
+        lenders = self._only_lender_for(request), self._lacking_adapter.get(request)
+        return self._tokens_to_start(request).bit_length(), is_too_long, lenders
 
     def may_lend_new_requests(self) -> bool:
         has_lender = any(not sibling.offer.is_stalled for sibling in self._usable())
@@ -253,6 +259,10 @@ class Borrower(Borrowing, RequestHooks):
 
     def _usable(self) -> Iterator[Sibling]:
         return (each for each in self._source.table.groups.values() if each.lends and not self.why_unusable(each))
+
+    def _usable_for(self, request: InFlight) -> list[Sibling]:
+        lacking = self._lacking_adapter.get(request, frozenset())
+        return [sibling for sibling in self._usable() if sibling.channel not in lacking]
 
     def why_unusable(self, sibling: Sibling) -> str:
         """Why this server does not use a replica that is lent; empty if it does."""
@@ -339,12 +349,16 @@ class Borrower(Borrowing, RequestHooks):
             return True
         if request.abort_requested:
             return True  # its abort follows in the channel, and would not find it in the hold queue
-        if message.refusal:
+        if message.lacks_adapter:
+            self._lacking_adapter[request] = self._lacking_adapter.get(request, frozenset()) | {channel}
+            said = "Sibling %s does not have the LoRA adapter of request %r, or has other files for it"
+            self._log("adapter", said, channel.place.name, request.entry.rid[:128])
+        elif message.refusal:
             said = "Sibling %s has refused request %r, which waits for its own replica: %s"
             self._log("refused", said, channel.place.name, request.entry.rid[:128], message.refusal)
         else:
             self._source.table.groups[channel.group].full_until = clock.monotonic() + FULL_BACKOFF_S
-        self._dispatcher.take_back(request, was_refused=bool(message.refusal))
+        self._dispatcher.take_back(request, was_refused=bool(message.refusal) and not message.lacks_adapter)
         return True
 
     def _mark(self, request: InFlight, message: Marks) -> None:

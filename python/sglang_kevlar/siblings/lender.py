@@ -83,6 +83,10 @@ class Loan:
     marks: dict[str, str] = field(default_factory=dict)
 
 
+class LacksAdapterError(ValueError):
+    """This server does not have the files of a request's LoRA adapter under its name."""
+
+
 class OpenRequest(Protocol):
     def __call__(self, payload: bytes, rid: str, group: int, client: Client) -> InFlight:
         """Validate a request, and open its entry in the journal, bound to ``group``. Raises ValueError."""
@@ -160,7 +164,8 @@ class Lender(RequestHooks):
         try:
             request = self._open_request(message.payload, rid, replica.group, client)
         except ValueError as error:
-            client.link.send(Return(message.rid, str(error)[:MAX_REASON_CHARS] or "it is invalid"))
+            refusal = str(error)[:MAX_REASON_CHARS] or "it is invalid"
+            client.link.send(Return(message.rid, refusal, lacks_adapter=isinstance(error, LacksAdapterError)))
             return
         request.is_lent = True
         self._dispatcher.add(request)

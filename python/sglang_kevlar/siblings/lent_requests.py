@@ -27,7 +27,7 @@ from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest, TokenizedRequest
 from sglang_kevlar.server.message_validation import check_request
 from sglang_kevlar.server.request_validation import check_generates, check_vocabulary
-from sglang_kevlar.siblings.lender import Client
+from sglang_kevlar.siblings.lender import Client, LacksAdapterError
 from sglang_kevlar.worker.messages import REQUESTS, resume_of
 
 #: `KevlarTokenizerManager`
@@ -74,8 +74,9 @@ class LentRequests:
             return self._open(payload, rid, group, client)
         except Exception as error:  # SGLang's checks raise various exceptions
             self._failover.journal.close(rid)
-            is_explained = isinstance(error, ValueError)
-            raise ValueError(str(error) if is_explained else f"{type(error).__name__}: {error}") from error
+            if isinstance(error, ValueError):
+                raise
+            raise ValueError(f"{type(error).__name__}: {error}") from error
 
     def _open(self, payload: bytes, rid: str, group: int, client: Client) -> SglangRequest:
         failover, given = self._failover, wire.decode_request(payload)
@@ -122,7 +123,7 @@ class LentRequests:
             raise ValueError(f"it could not be handed back: {reason}")
         adapters = manager.lora_registry.get_all_adapters().values() if manager.enable_lora else ()
         if message.lora_id is not None and message.lora_id not in {adapter.lora_id for adapter in adapters}:
-            raise ValueError("this server does not have its LoRA adapter")
+            raise LacksAdapterError("this server does not have its LoRA adapter")
         return message
 
     def _sampling_params(self, given: Any) -> Any:

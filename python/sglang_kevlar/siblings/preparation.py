@@ -7,6 +7,7 @@ import logging
 import msgspec
 
 from sglang_kevlar.config import keys
+from sglang_kevlar.config.configuration import Configuration
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.runtime.launcher.plugins import LaunchRequest, PreparationPlugin, ResolvedLaunch
 from sglang_kevlar.upstream import contract
@@ -34,13 +35,11 @@ class SiblingsPreparation(PreparationPlugin):
     def extend_plan(self, plan: LaunchPlan, launch: ResolvedLaunch) -> LaunchPlan:
         if plan.kevlar.siblings is None:
             return plan
-        from sglang_kevlar.cluster import configuration  # imports SGLang
-
         if not contract.holds("siblings"):
             obstacle = "this SGLang release lacks what siblings need"
             return msgspec.structs.replace(plan, kevlar=_without_siblings(plan.kevlar, obstacle))
         try:
-            own = configuration.of(launch.server_args, adapters_folder=launch.paths.adapters)
+            own = _configuration_of(launch)
         except OSError as error:
             obstacle = f"the model's files cannot be read: {error}"
             return msgspec.structs.replace(plan, kevlar=_without_siblings(plan.kevlar, obstacle))
@@ -63,6 +62,18 @@ class SiblingsPreparation(PreparationPlugin):
                 "lists. Give all of them a cluster key (%s) or --api-key.",
                 keys.ENVIRONMENT,
             )
+
+
+def _configuration_of(launch: ResolvedLaunch) -> Configuration:
+    """What siblings must have in common. Raises OSError."""
+    from sglang_kevlar.cluster import configuration  # these import SGLang
+    from sglang_kevlar.siblings.adapter_ids import identify_start_adapters
+
+    has_portable_ids = contract.holds("adapter-copies")
+    if has_portable_ids:
+        identify_start_adapters(launch.server_args)
+    own = configuration.of(launch.server_args, adapters_folder=launch.paths.adapters)
+    return own.without_adapters() if has_portable_ids else own
 
 
 def _obstacle(kevlar: KevlarArgs) -> str:

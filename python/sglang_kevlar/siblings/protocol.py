@@ -194,6 +194,8 @@ class Return(msgspec.Struct, frozen=True, tag="return"):
     rid: WireId
     #: why it never will; empty if it only lacks capacity
     refusal: Text = ""
+    #: whether the refusal is only for the request's LoRA adapter, which another lender may have
+    lacks_adapter: bool = False
 
 
 ToLender = BorrowerNeed | Request | Cancel | DiscardKv

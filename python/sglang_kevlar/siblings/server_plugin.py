@@ -31,6 +31,7 @@ from sglang_kevlar.pod_protocol.sibling_report import SiblingReport
 from sglang_kevlar.server import middleware
 from sglang_kevlar.server.control_requests import is_under_load
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin
+from sglang_kevlar.siblings.adapter_ids import identify_loaded_adapters
 from sglang_kevlar.siblings.borrower import Borrower
 from sglang_kevlar.siblings.dialler import Dialler
 from sglang_kevlar.siblings.handover import ServerHandover
@@ -51,6 +52,8 @@ from sglang_kevlar.siblings.router_report import (
     server_id,
 )
 from sglang_kevlar.siblings.source import Sibling, SiblingGroups
+from sglang_kevlar.upstream import contract
+from sglang_kevlar.weights.adapter_replay import ADAPTER_CHANGES
 from sglang_kevlar.weights.server_plugin import WeightsPlugin
 
 #: Lending stays suspended for this long, unless the first frontend renews that. It does at the second interval.
@@ -98,6 +101,8 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._failover = failover
         self._server = server_id(self._plan.launch_id)
         self._kv = KvHolders(failover, source, self._exchanges_kv)
+        if frontend.manager.enable_lora and contract.holds("adapter-copies"):
+            identify_loaded_adapters(frontend.manager)
         requests = LentRequests(frontend.manager, failover)
         self._lender = Lender(failover, requests.open, self._kv.stores_of, self._why_not_lend, self._server)
         self._borrower = Borrower(
@@ -141,7 +146,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
     # ---- when this server neither lends nor borrows ----------------------------------------------------------------
 
     def _is_changed(self) -> bool:
-        return self._weights is not None and self._weights.admin.changes.is_lasting
+        return self._weights is not None and self._weights.admin.changes.has_changed_model
 
     def _exchanges_kv(self) -> bool:
         return self._plan.kevlar.sends_kv_to_siblings and not self._is_changed()
@@ -152,7 +157,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         if manager.server_status == ServerStatus.Starting:
             return "it is starting"  # a sibling must not hide a replica that crashes in its warm-up
         if self._is_changed():
-            return "its weights, adapters or settings were changed at run time"
+            return "its weights or settings were changed at run time"
         if manager.is_pause or self._frontend.control.paused or self._recalled_until:
             return "it is paused"
         if self._weights is not None and self._weights.admin.changes.released:
@@ -168,7 +173,9 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
     # ---- control requests ------------------------------------------------------------------------------------------
 
     async def before_control(self, request: object) -> None:
-        if not (is_under_load(request) or wire.reads(request) or isinstance(request, ProfileReq)):
+        # An unload has waited for the lent requests that use its adapter.
+        spares_requests = is_under_load(request) or isinstance(request, (ProfileReq, *ADAPTER_CHANGES))
+        if not spares_requests and not wire.reads(request):
             self._renew_at = clock.monotonic() + RENEWAL_INTERVAL_S
             await self._suspend_all(recalls=isinstance(request, PauseGenerationReqInput) and request.mode != "abort")
 

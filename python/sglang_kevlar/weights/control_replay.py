@@ -403,12 +403,18 @@ class ReplayingControlRequests(ControlRequests):
         return await self._bring_up_to_date(channel, had, found=found)
 
     def _loads_of(self, kept: KeptChanges) -> list[Any]:
-        """The loads of the adapters that a reset group has. One that the log no longer has is made up, and undone."""
-        logged = {change.lora_id: change for change in self._changes.adapters if isinstance(change, ADAPTER_LOADS)}
-        return [
-            logged.get(lora_id) or LoadLoRAAdapterReqInput(lora_name=name, lora_path="", lora_id=lora_id)
+        """The changes that led to a reset group's adapters. A load that the log no longer has is made up, and undone.
+
+        An adapter of --lora-paths may have been unloaded, and loaded again with the same id.
+        """
+        logged = {change.lora_id for change in self._changes.adapters if isinstance(change, ADAPTER_LOADS)}
+        wanted = logged & kept.adapters.keys()
+        unwanted = [
+            LoadLoRAAdapterReqInput(lora_name=name, lora_path="", lora_id=lora_id)
             for lora_id, name in kept.adapters.items()
+            if lora_id not in logged
         ]
+        return [change for change in self._changes.adapters if change.lora_id in wanted] + unwanted
 
     async def _review_kept_changes(self, channel: Channel, kept: KeptChanges) -> str | None:
         """Returns None, or why a reset group cannot be brought up to date. It keeps the process groups that exist."""

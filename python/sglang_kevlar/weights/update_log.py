@@ -357,10 +357,10 @@ class UpdateLog:
         return self._changes.content == AT_START and not self.replay()
 
     @property
-    def is_lasting(self) -> bool:
-        """Whether anything but a pause or a release of memory sets the groups apart from the command line."""
+    def has_changed_model(self) -> bool:
+        """Whether the weights, their version or a setting differ from the command line. Adapters do not count."""
         now = self._changes
-        return now.content != AT_START or any(each not in (now.pause, now.released) for each in self.replay())
+        return now.content != AT_START or any(each is not None for each in (now.weights, now.version, now.settings))
 
     @property
     def not_replayable(self) -> str | None:

@@ -62,6 +62,7 @@ class ClientRequest:
     is_stream: bool = True
     #: as with ``n``
     copies: int = 1
+    lora_id: str | None = None
     has_token: bool = False
     #: when it last had a token, or was sent
     progressed_at: float = 0.0

@@ -201,7 +201,7 @@ class Pod(ControllersWorld):
         response.tokens = {f"r{request.number}.{self.submitted}.{copy}": [] for copy in range(request.copies)}
         self._responses |= dict.fromkeys(response.tokens, response)
         for rid in [*response.tokens]:
-            message = tokenized(rid, [request.number] * request.prompt_tokens, request.limit)
+            message = tokenized(rid, [request.number] * request.prompt_tokens, request.limit, lora_id=request.lora_id)
             self.actor.submit(message, outcome, call=response.call)
             response.call.requests.append(rid)
         try:
@@ -252,6 +252,11 @@ class Pod(ControllersWorld):
             response.ended.set()
 
     # ---- what happens to a pod
+
+    def load_adapter(self, lora_id: str) -> None:
+        adapters = {lora_id: SimpleNamespace(lora_id=lora_id)}
+        self.manager.enable_lora = True
+        self.manager.lora_registry = SimpleNamespace(get_all_adapters=lambda: adapters)
 
     def kill_rank(self) -> None:
         self.end(0, "exit", is_from_outside=True)

@@ -373,6 +373,21 @@ async def lender_returns_everything(fleet: Fleet) -> None:
     await fleet.until(lambda: stream.error == "", "the stream ends at home")
 
 
+async def one_lender_has_each_adapter(fleet: Fleet) -> None:
+    """The first stream's adapter is on no lender."""
+    borrower, *lenders = await _start(fleet, 4, restart_s=60)
+    for lender in lenders:
+        lender.load_adapter(lender.address)
+    streams = [fleet.new_request(40, 32, lora_id=each.address) for each in (borrower, *lenders)]
+    for stream in streams:
+        fleet.send(stream, borrower)
+    await fleet.until(lambda: all(each.has_token for each in streams), "the streams begin")
+    borrower.kill_rank()
+    await asyncio.sleep(30)
+    assert [each.error for each in streams] == [None, "", "", ""], "a stream misses the lender with its adapter"
+    await fleet.until(lambda: streams[0].error == "", "the stream ends at home")
+
+
 async def open_ended_stream_needs_more_kv_than_is_spare(fleet: Fleet) -> None:
     fleet.engine = SMALL_POOL
     borrower, lender = await _start(fleet, 2)

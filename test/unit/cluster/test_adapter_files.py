@@ -1,4 +1,4 @@
-"""Launches whose --lora-paths are equal serve together only if the adapters' files are equal too."""
+"""Groups join only with equal files of --lora-paths. Siblings compare the adapter of each request instead."""
 
 from __future__ import annotations
 
@@ -51,10 +51,10 @@ def configurations(launches: dict[str, Done], kind: str) -> list[Configuration]:
     return [launches[f"{kind} {state}"].plan.configuration for state in ("old", "equal", "new")]
 
 
-def test_a_pod_with_a_retrained_adapter_is_no_sibling(launches: dict[str, Done]) -> None:
-    old, equal, new = configurations(launches, "sibling")
-    assert _differences(old, equal) == []
-    assert [text.partition(":")[0] for text in _differences(old, new)] == [ADAPTER_FILES]
+def test_a_pod_with_a_retrained_adapter_is_a_sibling_with_the_same_format_of_kv(launches: dict[str, Done]) -> None:
+    old, _, new = configurations(launches, "sibling")
+    assert _differences(old, new) == []
+    assert old.tensor_format == new.tensor_format
 
 
 def test_a_group_with_a_retrained_adapter_cannot_join(launches: dict[str, Done]) -> None:
@@ -71,14 +71,13 @@ def test_a_frontend_without_the_files_accepts_any_first_group(launches: dict[str
     assert frontend.differences(old) == frontend.differences(new) == []
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_kv_of_a_retrained_adapter_has_another_format(launches: dict[str, Done], kind: str) -> None:
-    old, equal, new = configurations(launches, kind)
+def test_kv_of_a_group_with_a_retrained_adapter_has_another_format(launches: dict[str, Done]) -> None:
+    old, equal, new = configurations(launches, "cluster")
     assert old.tensor_format == equal.tensor_format != new.tensor_format
 
 
 def test_ranks_load_the_files_that_the_launch_has_described(launches: dict[str, Done]) -> None:
-    launch = launches["sibling old"]
+    launch = launches["cluster old"]
     (copy,) = Path(Paths(str(launch.directory)).adapters, "copies").iterdir()
     lora_id = launch.plan.configuration.other["lora_paths"].split("'")[3]
     files = AdapterCopies(str(copy.parents[1]), 0).files(lora_id, str(launch.directory.with_name("adapter")), None)

@@ -1351,6 +1351,16 @@ async def test_a_reset_group_gets_only_the_adapter_changes_that_it_has_missed() 
     assert [(type(message), message.lora_id) for _, message in w.sent] == expected
 
 
+async def test_a_reset_group_keeps_an_adapter_of_the_flags_that_was_loaded_again_with_its_id() -> None:
+    w = World()
+    w.channel(0)
+    w.changes._start_adapters = frozenset({"a"})
+    await applied(w, UnloadLoRAAdapterReqInput(lora_name="a", lora_id="id"))
+    await applied(w, LoadLoRAAdapterReqInput(lora_name="a", lora_path="/p", lora_id="id"))
+    starting = await after_reset(w, adapters={"id": "a"})
+    assert not w.sent and await starting is None
+
+
 @pytest.mark.parametrize("weights", ["of an earlier update", UNNAMED])
 async def test_a_reset_group_with_other_weights_loads_the_current_ones_or_is_restarted(weights: str) -> None:
     w = World()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from sglang_kevlar.weights.rank import adapter_copies
-from sglang_kevlar.weights.rank.adapter_copies import AdapterCopies, AdapterUnavailableError
+from sglang_kevlar.weights.rank.adapter_copies import AdapterCopies, AdapterUnavailableError, portable_id
 
 WEIGHTS = "adapter_model.safetensors"
 
@@ -39,6 +39,17 @@ def test_all_groups_of_a_host_get_the_first_content_after_it_was_overwritten_or_
     assert host(tmp_path).files("next id", str(source), None).digest != first.digest
     shutil.rmtree(source)
     assert (host(tmp_path).files("id", str(source), None).folder / WEIGHTS).read_text() == "step 1"
+
+
+def test_a_portable_id_stands_for_the_name_and_the_files_and_gets_no_others(tmp_path, source):
+    lora_id = portable_id("a", str(source))
+    assert lora_id == portable_id("a", str(shutil.copytree(source, tmp_path / "other path")))
+    assert lora_id != portable_id("b", str(source))
+    assert adapter_copies.adapter_identity("none", lora_id) == host(tmp_path).files("id", str(source), None).digest
+    (source / WEIGHTS).write_text("step 2")
+    assert lora_id != portable_id("a", str(source))
+    with pytest.raises(AdapterUnavailableError, match="differ"):
+        host(tmp_path).files(lora_id, str(source), None)
 
 
 def test_a_new_host_accepts_only_unchanged_files_and_names_the_cause(tmp_path, source):

@@ -34,6 +34,8 @@ _TRAINER_STATE = ("optimizer.bin", "optimizer.pt", "scaler.pt", "scheduler.pt", 
 _COPIES = "copies"
 _DIGEST = "digest"
 _CHUNK_BYTES = 1 << 20
+#: In a `portable_id`, the digest of the files follows this. SGLang's ids are hexadecimal.
+_BEFORE_DIGEST = "-sha256-"
 
 
 class AdapterUnavailableError(Exception):
@@ -54,7 +56,7 @@ class AdapterFiles(NamedTuple):
 
 
 class AdapterCopies:
-    """All ranks of a host share the copies. Each copy is named after a ``lora_id``, which is never reused."""
+    """All ranks of a host share the copies. Each copy is named after a ``lora_id``, which never means other files."""
 
     def __init__(self, folder: str, group: int) -> None:
         """``folder``: is created when it is needed. ``group``: the worker group of this rank."""
@@ -72,7 +74,7 @@ class AdapterCopies:
         # Exists if the adapter was loaded without a copy. No frontend knows the digest of a --lora-paths adapter.
         record = copy.with_suffix(f".{_DIGEST}")
         with _reading(path):
-            expected = expected or (record.read_text() if record.exists() else None)
+            expected = expected or _digest_in(lora_id) or (record.read_text() if record.exists() else None)
             source = copy if copy.exists() else _folder_of(path)
             if source != copy:
                 size = sum(size for size, _ in _stamps(source))
@@ -142,11 +144,27 @@ def adapter_identity(folder: str, lora_id: str) -> str | None:
 
     ``folder``: that of their `AdapterCopies`. An adapter from tensors has no digest.
     """
+    if digest := _digest_in(lora_id):
+        return digest
     copy = Path(folder, _COPIES, _name(lora_id))
     for file in (copy / _DIGEST, copy.with_suffix(f".{_DIGEST}")):
         with contextlib.suppress(OSError):
             return file.read_text()
     return None
+
+
+def portable_id(name: str, path: str) -> str:
+    """A ``lora_id`` that is equal wherever equal files have this name. Raises AdapterUnavailableError.
+
+    `AdapterCopies` gives a rank no other files for it, even if they change before the load.
+    """
+    with _reading(path):
+        return _name(name) + _BEFORE_DIGEST + _digest(_folder_of(path))
+
+
+def _digest_in(lora_id: str) -> str:
+    """Empty unless it is a `portable_id`."""
+    return lora_id.partition(_BEFORE_DIGEST)[2]
 
 
 def _name(lora_id: str) -> str:

@@ -126,7 +126,7 @@ class RankAdapters:
             self.added[request.lora_id] = request.lora_name
             self._missing.pop(request.lora_id, None)
         elif request.rid is None:
-            self._copies.remove(request.lora_id)
+            self._remove_copy(request.lora_id)
         else:
             self._manager.unload_lora_adapter(request.to_ref())  # only another rank may have failed
             self._missing[request.lora_id] = (
@@ -146,9 +146,13 @@ class RankAdapters:
             # This also removes the adapters that were unloaded while the host's groups were down. A serving group knows
             # all adapters, and the frontend loads no other until this rank has replied.
             self._copies.remove_all_but({*self._start_ids, *self._manager.lora_refs, *self._missing})
-        elif request.lora_id not in self._start_ids:
-            self._copies.remove(request.lora_id)
+        elif not self._on_one_host:  # on one host, the copy may by now be that of a later load with the same id
+            self._remove_copy(request.lora_id)
         return reply
+
+    def _remove_copy(self, lora_id: str) -> None:
+        if lora_id not in self._start_ids:
+            self._copies.remove(lora_id)
 
     # ---- in the LoRA manager
 
