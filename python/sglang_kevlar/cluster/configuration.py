@@ -23,7 +23,7 @@ from sglang.srt.arg_groups.overrides import resolving_view
 from sglang.srt.server_args import ServerArgs
 
 from sglang_kevlar.cluster.protocol import clip
-from sglang_kevlar.config.configuration import ADAPTER_FILES, SECRETS, Configuration, Flags
+from sglang_kevlar.config.configuration import ADAPTER_FILES, SECRETS, Configuration, Flags, stable_repr
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.upstream import hub
 from sglang_kevlar.version import __version__
@@ -203,7 +203,7 @@ def _is_plain(value: object) -> bool:
 
 def _shown(values: Mapping[str, object]) -> dict[str, str]:
     return {
-        _RENAMED.get(name, name): clip(_stable_repr(sorted(value) if isinstance(value, set) else value))
+        _RENAMED.get(name, name): clip(stable_repr(sorted(value) if isinstance(value, set) else value))
         for name, value in values.items()
     }
 
@@ -253,22 +253,8 @@ def _flags(value_of: Callable[[str], Any], but: frozenset[str]) -> dict[str, str
             continue
         value = value_of(field)
         if value not in (None, False, "", (), []):
-            found[field] = clip(_stable_repr(value))
+            found[field] = clip(stable_repr(value))
     return found
-
-
-def _stable_repr(value: object) -> str:
-    """`repr`, with the members of each set sorted, because their order differs between processes.
-
-    All else is written exactly as by `repr`: siblings of different versions compare a digest of these texts.
-    """
-    if isinstance(value, set | frozenset) and value:
-        return "{" + ", ".join(sorted(map(_stable_repr, value))) + "}"
-    if type(value) is list:
-        return "[" + ", ".join(map(_stable_repr, value)) + "]"
-    if type(value) is dict:
-        return "{" + ", ".join(f"{key!r}: {_stable_repr(each)}" for key, each in value.items()) + "}"
-    return repr(value)
 
 
 # --- models

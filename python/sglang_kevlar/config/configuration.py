@@ -9,6 +9,8 @@ fields and their size limits are part of the wire format.
 
 from __future__ import annotations
 
+import ast
+import contextlib
 import hashlib
 from collections.abc import Mapping
 from typing import Annotated
@@ -68,13 +70,18 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     flags: Flags | None = None
 
     def values(self) -> dict[str, object]:
+        """By name, in a form that is equal for equal settings."""
         names = [name for name in self.__struct_fields__ if name not in ("other", "flags")]
-        return {name: getattr(self, name) for name in names} | self.other
+        return {name: getattr(self, name) for name in names} | _with_sorted_keys(self.other)
 
     def without_adapters(self) -> Configuration:
         """The configuration of a launch whose adapters are compared for each request (`siblings.adapter_ids`)."""
         other = {name: value for name, value in self.other.items() if name not in ("lora_paths", ADAPTER_FILES)}
         return msgspec.structs.replace(self, other=other)
+
+    def tensor_settings(self) -> dict[str, object]:
+        """The values on which `tensor_format` depends."""
+        return {name: value for name, value in self.values().items() if name not in ("version", "random_seed")}
 
     @property
     def tensor_format(self) -> str:
@@ -82,7 +89,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
         Kernels rearrange tensors, often without changing their shapes. So every resolved flag counts.
         """
-        values = sorted(item for item in self.values().items() if item[0] not in ("version", "random_seed"))
+        values = sorted(self.tensor_settings().items())
         return hashlib.blake2b(repr(values).encode(), digest_size=16).hexdigest()
 
     def differences(self, there: Configuration) -> list[str]:
@@ -100,10 +107,36 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             for name, text in found.items()
             if name in chosen or name.startswith(("version", "upstream", *SECRETS))
         }
-        for name, value in self.flags.agreed.items():
-            if (other := there.flags.agreed.get(name, value)) != value:
+        agreed_there = _with_sorted_keys(there.flags.agreed)
+        for name, value in _with_sorted_keys(self.flags.agreed).items():
+            if (other := agreed_there.get(name, value)) != value:
                 found.setdefault(name, f"{name}: {value} here, {other} there, as SGLang decided on each host")
         return list(found.values())
+
+
+def stable_repr(value: object, sort_keys: bool = False) -> str:
+    """`repr`, with the members of each set sorted, because their order differs between processes.
+
+    All else is written exactly as by `repr`: siblings of different versions compare these texts.
+    """
+    if isinstance(value, set | frozenset) and value:
+        return "{" + ", ".join(sorted(map(stable_repr, value))) + "}"
+    if type(value) is list:
+        return "[" + ", ".join(stable_repr(each, sort_keys) for each in value) + "]"
+    if type(value) is dict:
+        items = [f"{key!r}: {stable_repr(each, sort_keys)}" for key, each in value.items()]
+        return "{" + ", ".join(sorted(items) if sort_keys else items) + "}"
+    return repr(value)
+
+
+def _with_sorted_keys(texts: Mapping[str, str]) -> dict[str, str]:
+    """Sort the dictionaries in each `stable_repr`. They travel unsorted, as servers before 0.6.0 expect."""
+    found = dict(texts)
+    for name, text in texts.items():
+        if text.startswith(("{", "[")):
+            with contextlib.suppress(ValueError, TypeError, SyntaxError, MemoryError, RecursionError):  # no literal
+                found[name] = stable_repr(ast.literal_eval(text), sort_keys=True)
+    return found
 
 
 def _is_left_to_groups(name: str, given: dict[str, str]) -> bool:

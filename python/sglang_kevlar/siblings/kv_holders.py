@@ -7,15 +7,17 @@ import contextlib
 import dataclasses
 import hashlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from ipaddress import ip_address
 from typing import Any
 from urllib.parse import urlsplit
 
 from sglang_kevlar.config.addresses import join_address, split_address
+from sglang_kevlar.config.configuration import unequal
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Channel
+from sglang_kevlar.core.init_info import RESOLVED_FLAGS
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.observability.rare_log import RareLog
@@ -37,23 +39,31 @@ _UNREACHABLE = (
 
 
 class KvHolders(RequestHooks):
-    def __init__(self, failover: Failover[Any], source: SiblingGroups, is_on: Callable[[], bool]) -> None:
-        """``is_on``: returns whether this server exchanges KV with its siblings now."""
+    def __init__(
+        self, failover: Failover[Any], source: SiblingGroups, is_on: Callable[[], bool], flags: Mapping[str, object]
+    ) -> None:
+        """``is_on``: returns whether this server exchanges KV with its siblings now. ``flags``: the launch's
+        `Configuration.tensor_settings`."""
         self._failover = failover
         self._groups = failover.groups
         self._source = source
         self._is_on = is_on
+        self._flags = flags
         #: the `InitInfo.kv_identity` of each own group
-        self._identities: dict[int, object] = {}
+        self._identities: dict[int, list[tuple[str, Any]] | None] = {}
         #: the borrowed epochs whose stores are being checked, or have been
         self._checked: set[GroupLifecycle] = set()
         #: by own group, as of the last poll
         self._holders: dict[int, Channel | None] = {}
+        #: the borrowed epochs whose format of KV has been compared with an own one, for the log
+        self._compared: set[GroupLifecycle] = set()
         self._log = RareLog(logger)
 
-    def stores_of(self, own: Channel) -> tuple[str, list[str]]:
-        """`Replica.kv_format` and `Replica.stores` of an own group."""
-        return (self._format_of(own), list(own.place.endpoints)) if self._is_on() else ("", [])
+    def stores_of(self, own: Channel) -> tuple[str, dict[str, str], list[str]]:
+        """`Replica.kv_format`, `Replica.kv_settings` and `Replica.stores` of an own group."""
+        if not self._is_on():
+            return "", {}, []
+        return self._format_of(own), self._settings_of(own), list(own.place.endpoints)
 
     def holder_for(self, own: Channel) -> Channel | None:
         """See `Borrowing.kv_holder`."""
@@ -75,6 +85,40 @@ class KvHolders(RequestHooks):
         parts = lifecycle.exact_weights, own.place.version, lifecycle.reduced_layout, self._identities.get(own.group)
         return hashlib.sha256(repr(parts).encode()).hexdigest()
 
+    def _settings_of(self, own: Channel) -> dict[str, str]:
+        """The parts of `_format_of`, by name. A value may be a secret, so only its digest is sent."""
+        lifecycle = own.lifecycle
+        settings = {**self._flags, **dict(self._identities.get(own.group) or ())}
+        settings.pop(RESOLVED_FLAGS, None)
+        settings |= {"the weights": lifecycle.exact_weights, "the layout of devices": lifecycle.reduced_layout}
+        return {name: hashlib.sha256(repr(value).encode()).hexdigest()[:8] for name, value in settings.items()}
+
+    def _format_difference(self, own: Channel, sibling: Sibling) -> str:
+        """Why a sibling cannot use this group's KV; empty if it can, or exchanges none."""
+        replica = sibling.replica
+        if replica is None or replica.kv_format in ("", self._format_of(own)):
+            return ""
+        names = unequal(self._settings_of(own), replica.kv_settings) if replica.kv_settings else []
+        return f"{sibling.name} differs in {', '.join(names) or 'the format of its KV'}"
+
+    def why_no_holder(self, own: Channel) -> str:
+        """Why no sibling has the KV of a group."""
+        if (chosen := self.holder_for(own)) is not None:
+            return f"the store of {chosen.place.name} takes no KV"
+        differences = filter(None, (self._format_difference(own, sibling) for sibling in self._source.linked()))
+        return "; ".join(differences) or "no sibling has a store that this server can reach and use"
+
+    def _warn_of_other_formats(self) -> None:
+        self._compared = {lifecycle for lifecycle in self._compared if not lifecycle.is_over}
+        own = next((each for each in self._groups.channels.values() if each.lifecycle.serves), None)
+        if own is None or not self._is_on():
+            return
+        for sibling in self._source.table.groups.values():
+            if sibling.lends and sibling.lifecycle not in self._compared:
+                self._compared.add(sibling.lifecycle)
+                if difference := self._format_difference(own, sibling):
+                    logger.warning("A sibling gets no KV from this server: %s.", difference)
+
     def on_group_connected(self, channel: Channel, ready: GroupReady) -> None:
         location, token_bytes = self._source.neighbours.location, ready.init_info.kv_token_bytes
         is_first_start = not self._identities
@@ -84,6 +128,7 @@ class KvHolders(RequestHooks):
         self._identities[channel.group] = sorted(identity.items()) if identity is not None else None
 
     async def poll(self) -> None:
+        self._warn_of_other_formats()
         self._checked = {lifecycle for lifecycle in self._checked if not lifecycle.is_over}
         for sibling in self._source.table.groups.values():
             has_stores = sibling.replica is not None and bool(sibling.replica.stores)

@@ -97,7 +97,7 @@ class Lender(RequestHooks):
         self,
         failover: Failover[Any],
         open_request: OpenRequest,
-        stores_of: Callable[[Channel], tuple[str, list[str]]],
+        stores_of: Callable[[Channel], tuple[str, dict[str, str], list[str]]],
         refusal: Callable[[], str],
         server: str = "",
     ) -> None:
@@ -105,7 +105,7 @@ class Lender(RequestHooks):
         Args:
             failover: the caller adds this object to its hooks.
             open_request: reads a request. Another hook passes its outputs on, with `loan_of` and `end`.
-            stores_of: returns `Replica.kv_format` and `Replica.stores` of an own group.
+            stores_of: returns `Replica.kv_format`, `Replica.kv_settings` and `Replica.stores` of an own group.
             refusal: returns why this server lends nothing now, or an empty string.
             server: `Replica.server`.
         """
@@ -323,9 +323,11 @@ class Lender(RequestHooks):
         places = self._load_of(replica).places
         limits = replica.known.limits
         weights_id = replica.identity.fingerprint
-        kv_format, stores = self._stores_of(channel)
+        kv_format, kv_settings, stores = self._stores_of(channel)
         instance = f"{self._frontend_id}/{replica.group}/{replica.epoch}"
-        client.link.send(Replica(client.epoch, weights_id, limits, places, kv_format, stores, self._server, instance))
+        client.link.send(
+            Replica(client.epoch, weights_id, limits, places, kv_format, stores, self._server, instance, kv_settings)
+        )
 
     def _withdraw(self, client: Client, withdrawal: Withdrawal) -> None:
         if client.replica is not None or client.reason != withdrawal.reason:

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal, Protocol
 import msgspec
 from msgspec import Meta
 
-from sglang_kevlar.config.configuration import MAX_RANKS, Configuration, Short, Text
+from sglang_kevlar.config.configuration import MAX_RANKS, Configuration, Short, Text, Values
 from sglang_kevlar.pod_protocol.sibling_report import ServerId
 from sglang_kevlar.siblings.locations import Location
 
@@ -136,6 +136,8 @@ class Replica(msgspec.Struct, frozen=True, tag="replica"):
     server: ServerId = ""
     #: With ``server``, equal on two links only if the replica has not failed in between.
     instance: Short = ""
+    #: by name, a digest of each setting on which ``kv_format`` depends
+    kv_settings: Values = {}
 
 
 class Offer(msgspec.Struct, frozen=True, tag="offer"):

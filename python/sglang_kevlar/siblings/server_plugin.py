@@ -100,7 +100,8 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         self._frontend = frontend
         self._failover = failover
         self._server = server_id(self._plan.launch_id)
-        self._kv = KvHolders(failover, source, self._exchanges_kv)
+        flags = {} if self._plan.configuration is None else self._plan.configuration.tensor_settings()
+        self._kv = KvHolders(failover, source, self._exchanges_kv, flags)
         if frontend.manager.enable_lora and contract.holds("adapter-copies"):
             identify_loaded_adapters(frontend.manager)
         requests = LentRequests(frontend.manager, failover)
@@ -304,10 +305,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         groups = self._failover.groups
         for group, channel in groups.channels.items() if self._exchanges_kv() else ():
             if groups.shadow_holder(group) is None:
-                chosen = self._kv.holder_for(channel)
-                if chosen is None:
-                    return "no sibling has a store that this server can reach and use"
-                return f"the store of {chosen.place.name} takes no KV"
+                return self._kv.why_no_holder(channel)
         return ""
 
     def _describe(self, sibling: Sibling) -> dict[str, Any]:

@@ -39,6 +39,23 @@ def test_a_difference_shows_no_secret(name: str) -> None:
     assert text.startswith(name) and "hunter" not in text
 
 
+@pytest.mark.parametrize("kind", ["given", "agreed"])
+def test_the_order_of_a_dictionary_makes_no_difference(kind: str) -> None:
+    texts = (
+        "{'b': [{'d': 1, 'c': 2}], 'a': 0}",
+        "{'a': 0, 'b': [{'c': 2, 'd': 1}]}",
+        "{'a': 0, 'b': [{'c': 1, 'd': 2}]}",
+    )
+    one, reordered, other = (launch(**{kind: {"mm_process_config": text}}) for text in texts)
+    assert one.differences(reordered) == [] and one.tensor_format == reordered.tensor_format
+    assert len(one.differences(other)) == 1 and one.tensor_format != other.tensor_format
+
+
+@pytest.mark.parametrize("text", ["{'a': 0, 'b': [2, 1]}", "{'clipped': ", "[Config(a=1)]", "{{}}", "[" * 4000])
+def test_sorted_and_unreadable_texts_are_compared_as_by_the_previous_version(text: str) -> None:
+    assert launch({"mm_process_config": text}).values()["mm_process_config"] == text
+
+
 def test_every_resolved_value_counts_for_a_node() -> None:
     node = msgspec.structs.replace(launch(attention_backend="fa4"), flags=None)
     assert launch(attention_backend="fa3").differences(node) == ["attention_backend: 'fa3' here, 'fa4' there"]

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from kevlar_testing.fakes import frontend_fakes  # noqa: F401  # before sglang
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core.group_source import Place
+from sglang_kevlar.core.init_info import RESOLVED_FLAGS
 from sglang_kevlar.ctl import tables
+from sglang_kevlar.siblings.kv_holders import KvHolders
 from sglang_kevlar.siblings.locations import Location
 from sglang_kevlar.siblings.protection import protection_of
+from sglang_kevlar.siblings.protocol import Offer, Replica
 from sglang_kevlar.siblings.server_plugin import SiblingsPlugin
 
 CHOSEN = SimpleNamespace(place=Place("b:30000"))
@@ -31,10 +35,35 @@ def test_ctl_status_says_why_no_sibling_holds_the_kv(sibling_kv, chosen, holder,
     plan: Any = SimpleNamespace(kevlar=KevlarArgs(siblings="pods:1", sibling_kv=sibling_kv))
     plugin: Any = SiblingsPlugin(plan, None, None)
     plugin._failover = SimpleNamespace(groups=SimpleNamespace(channels={0: None}, shadow_holder=lambda _: holder))
-    plugin._kv = SimpleNamespace(holder_for=lambda _: chosen)
+    plugin._kv = KvHolders(plugin._failover, SimpleNamespace(linked=list), lambda: True, {})
+    plugin._kv.holder_for = lambda _: chosen
     status = {"borrows_from": [], "lends_to": [], "unused": [], "listed": 2}
     status |= {"why_not_borrowing": None, "why_not_lending": None, "why_no_kv_holder": plugin._why_no_kv_holder()}
     assert tables._siblings(status)[2:] == ([f"no sibling holds this server's KV: {reason}"] if reason else [])
+
+
+def server_with(flags: dict[str, str], variables: dict[str, str], siblings: list[Any]) -> tuple[KvHolders, Any]:
+    lifecycle = SimpleNamespace(exact_weights="w", reduced_layout=None, serves=True)
+    own = SimpleNamespace(group=0, lifecycle=lifecycle, place=Place("a"))
+    failover = Mock(groups=Mock(channels={0: own}))
+    source = Mock(linked=lambda: siblings, table=Mock(groups=dict(enumerate(siblings))), neighbours=Mock(location=None))
+    holders = KvHolders(failover, source, lambda: True, flags)
+    holders.on_group_connected(own, Mock(init_info=Mock(kv_identity=variables | {RESOLVED_FLAGS: str(flags)})))
+    return holders, own
+
+
+@pytest.mark.parametrize(("is_old", "named"), [(False, "page_size, SGLANG_X"), (True, "the format of its KV")])
+async def test_status_and_log_name_the_settings_in_which_a_siblings_kv_differs(is_old, named, caplog) -> None:
+    other, its_group = server_with({"dtype": "half", "page_size": "64"}, {"SGLANG_X": "1"}, [])
+    kv_format, settings, _ = other.stores_of(its_group)
+    replica = Replica(1, "w", (1, 1, 1), 1, kv_format, kv_settings={} if is_old else settings)
+    sibling = Mock(replica=replica, offer=Offer(takes_kv=True), lifecycle=Mock(is_over=False))
+    sibling.name = "b:30000"
+    holders, own = server_with({"dtype": "half", "page_size": "1"}, {}, [sibling])
+    for _ in range(2):
+        await holders.poll()
+    assert holders.why_no_holder(own) == f"b:30000 differs in {named}"
+    assert caplog.messages == [f"A sibling gets no KV from this server: b:30000 differs in {named}."]
 
 
 @pytest.mark.parametrize(
