@@ -17,6 +17,9 @@ def format_groups(status: Json) -> str:
     head = ["GROUP", "ROLE", "STATE", "EPOCH", "PIDS", "RUNNING", "QUEUED"]
     head += ["KV REPLICA", "LAG", "WEIGHTS", "HOST", "LINK", "KV COVERED"]
     rows = [_group(group) for group in status["groups"]]
+    if any(group.get("protection") for group in status["groups"]):
+        head.append("PROTECTION")
+        rows = [[*row, _cell(group.get("protection"))] for row, group in zip(rows, status["groups"], strict=True)]
     engine = f"on SGLang {_cell(status['upstream'])}" if status.get("upstream") else "without SGLang"
     lines = [
         f"SGLang-Kevlar {_cell(status.get('version'))} {engine}, up "

@@ -16,7 +16,7 @@ SCOPE_KEY = "kevlar.connection"
 class ClientConnection:
     """The server's end of a client's connection, for the duration of one request."""
 
-    __slots__ = ("cycle", "keep_alive", "last")
+    __slots__ = ("cycle", "failure_status", "keep_alive", "last")
 
     def __init__(self, send: Any, keep_alive_s: float = 0.0, headers: Sequence[tuple[bytes, bytes]] = ()) -> None:
         self.keep_alive = KeepAlive(send, keep_alive_s, headers)
@@ -24,6 +24,8 @@ class ClientConnection:
         self.cycle: Any = getattr(send, "__self__", None)
         #: the last piece of the response that was written
         self.last = b""
+        #: the status of the error that has ended the response, even if the client had got 200 by then
+        self.failure_status: int | None = None
 
     async def send(self, message: Message) -> None:
         await self.keep_alive.send(message)

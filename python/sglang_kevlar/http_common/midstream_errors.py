@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from starlette.types import Message, Receive, Scope, Send
 
 from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.http_common import connections
+from sglang_kevlar.http_common import client_connection, connections
 from sglang_kevlar.http_common.error_formats import Framing, error_event, failure_in, framing_of, refusal
 
 #: content types of streams of events
@@ -68,6 +68,8 @@ class StartedResponse:
         """End the response with ``failure``. ``before``: extra lines of the error event in a stream."""
         if self.complete:
             return
+        if (connection := self._scope.get(client_connection.SCOPE_KEY)) is not None:
+            connection.failure_status = failure.status
         if self.start is None:
             await refusal(self._scope, failure)(self._scope, self._receive, self._send)
         elif is_stream(self.start):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from typing import Any
+from typing import Any, Protocol
 
 #: for how many seconds the numbers are kept
 WINDOW_S = 600
@@ -14,6 +14,14 @@ WINDOW_S = 600
 ROLLING = 60
 #: Upper bounds of the histogram buckets in seconds, from 1 ms to a minute. Each is a quarter above the last.
 BOUNDS = tuple(0.001 * 1.25**i for i in range(50))
+
+
+class LatencySink(Protocol):
+    """A histogram that gets the exact times, in seconds."""
+
+    def observe(self, value: float, count: int = 1) -> None: ...
+
+    def observe_sorted(self, values: Sequence[float]) -> None: ...
 
 
 class _Second:
@@ -31,11 +39,13 @@ class _Second:
         #: the ITL of each token that came alone, until `count`
         self.waits: list[float] = []
 
-    def count(self) -> None:
+    def count(self, sink: LatencySink | None) -> None:
         """Put `waits` into their buckets. Doing that for each token would take as long as reading the token."""
         if not (waits := self.waits):
             return
         waits.sort()
+        if sink is not None:
+            sink.observe_sorted(waits)
         self.tokens += len(waits)
         self.gap_max = max(self.gap_max, waits[-1])
         ends = [0, *(bisect_right(waits, bound) for bound in BOUNDS), len(waits)]
@@ -50,6 +60,9 @@ class RollingLatency:
     def __init__(self) -> None:
         self._current = _Second(-1)
         self._past: deque[_Second] = deque(maxlen=WINDOW_S)
+        #: for metrics. ``itl`` lacks the latest tokens until `count_waits`.
+        self.ttft: LatencySink | None = None
+        self.itl: LatencySink | None = None
 
     def tokens(self, now: float, waited: float, count: int, first: bool, steps: int = 1) -> None:
         """A request got ``count`` tokens at once, ``waited`` seconds after its last ones, or after it arrived.
@@ -69,10 +82,14 @@ class RollingLatency:
             current.firsts[bisect_left(BOUNDS, waited)] += 1
             if waited > current.first_max:
                 current.first_max = waited
+            if self.ttft is not None:
+                self.ttft.observe(waited)
         else:
             current.gaps[bisect_left(BOUNDS, waited / count)] += count
             if waited / steps > current.gap_max:
                 current.gap_max = waited / steps
+            if self.itl is not None:
+                self.itl.observe(waited / count, count)
 
     def waits(self, now: float) -> tuple[list[float], float]:
         """For a caller to which a call of `tokens` costs too much: a list to which it may append the ITL of each
@@ -81,8 +98,11 @@ class RollingLatency:
         current = self._current if second == self._current.second else self._rotate(second)
         return current.waits, current.end
 
+    def count_waits(self) -> None:
+        self._current.count(self.itl)
+
     def _rotate(self, second: int) -> _Second:
-        self._current.count()
+        self.count_waits()
         if self._current.tokens:
             self._past.append(self._current)
         self._current = _Second(second)
@@ -123,7 +143,7 @@ class RollingLatency:
 
     def _over(self, now: float, seconds: int) -> Iterator[_Second]:
         last = int(now)
-        self._current.count()
+        self.count_waits()
         for one in (*self._past, self._current):
             if last - seconds <= one.second < last and one.tokens:
                 yield one

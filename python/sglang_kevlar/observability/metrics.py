@@ -349,11 +349,11 @@ class PrometheusMetrics(NoMetrics):
         collect = multiprocess.MultiProcessCollector.collect
         multiprocess.MultiProcessCollector.collect = lambda files: self._of_known(collect(files))  # type: ignore
 
-    def exposition(self) -> bytes:
-        """The metrics of this process, in Prometheus' text format."""
+    def exposition(self, others: Iterable[Any]) -> bytes:
+        """The metrics of this process, and the families of ``others``, in Prometheus' text format."""
         from prometheus_client import REGISTRY, generate_latest
 
-        return generate_latest(SimpleNamespace(collect=lambda: self._of_known(REGISTRY.collect())))
+        return generate_latest(SimpleNamespace(collect=lambda: [*self._of_known(REGISTRY.collect()), *others]))
 
     def _introduce(self, group: int) -> None:
         """Set everything that can happen to a group to zero before it happens."""

@@ -33,6 +33,8 @@ class SiblingReport(msgspec.Struct, frozen=True):
     is_leaving: bool = False
     #: the server's --host-label; empty with an --admin-port, which hides the status from clients
     host: Annotated[str, Meta(max_length=64)] = ""
+    #: `siblings.protection.Protection`, for the router's status; empty with an --admin-port too
+    protection: Annotated[str, Meta(max_length=64)] = ""
     #: By `RouterAttempt.name`: the routers' requests that are suspects, and all of them while no own replica is
     #: healthy. It has only those of the frontend that responds.
     requests: dict[str, RequestReport] = {}

@@ -277,6 +277,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             promotion_token_s=max((load.promotion_token_s for load in loads), default=0.0),
             is_leaving=self._frontend.manager.gracefully_exit,
             host="" if self._plan.kevlar.admin_port else self._own.location.node,
+            protection="" if self._plan.kevlar.admin_port else self._protection(),
             requests=request_reports(self._failover, self._borrower.report_on),
         )
 

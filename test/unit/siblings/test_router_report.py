@@ -12,13 +12,14 @@ from starlette.responses import JSONResponse
 
 from kevlar_testing.event_loops import VirtualLoop, run_virtual
 from kevlar_testing.fakes.relay_world import eventually, respond_json, router, worker
+from sglang_kevlar.ctl.tables import format_groups
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_HEADER, SiblingReport
 from sglang_kevlar.router.workers import monitor
 from sglang_kevlar.siblings.router_report import MAX_CATCH_UP_S, ReportedHolder, ReportInLoads
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
-REPORT = SiblingReport("a", holder="b", promotion_token_s=1e-6, host="node-7")
+REPORT = SiblingReport("a", holder="b", promotion_token_s=1e-6, host="node-7", protection="same_node")
 
 
 @pytest.mark.parametrize(
@@ -51,6 +52,8 @@ async def test_the_router_keeps_a_workers_last_valid_report(monkeypatch):
         await eventually(lambda: lifecycle.foreign_requests)
         assert lifecycle.sibling == REPORT
         assert front.workers[0].host == "node-7"
+        head, row = format_groups(front.core.kevlar_status()).splitlines()[2:4]
+        assert (head.split()[-1], row.split()[-1]) == ("PROTECTION", "same_node")
 
 
 class Pod:

@@ -522,7 +522,8 @@ class RelayAttempt(ChannelTask):
             self._note_progress()
         else:
             return
-        self._context.latency.tokens(now, now - since, 1, not request.events)
+        if not self._is_large_body:
+            self._context.latency.tokens(now, now - since, 1, not request.events)
         request.waits_since = now
         request.events += 1
 

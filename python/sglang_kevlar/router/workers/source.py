@@ -166,6 +166,7 @@ class ExternalWorkers(GroupSource):
     def describe(self, group: ExternalWorker) -> dict[str, Any]:
         monitor, lifecycle = self._monitors.get(group.id), group.lifecycle
         why_out = group.withheld or group.unfit or lifecycle.cause or lifecycle.ending or lifecycle.why_suspect
+        report = lifecycle.sibling if lifecycle.is_ready else None
         return {
             "name": group.url,
             "host": group.host,
@@ -174,6 +175,7 @@ class ExternalWorkers(GroupSource):
             "cause": why_out or group.weights_report,
             "shadow": None,
             "kv": None,
+            "protection": None if report is None else report.protection or None,
             "obeys_seeds": monitor is not None and monitor.facts.obeys_seeds,
         }
 

@@ -26,6 +26,7 @@ from sglang_kevlar.observability.dashboard import PageFiles
 from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics
 from sglang_kevlar.router.relay.middleware import RelayMiddleware
 from sglang_kevlar.router.relay.standalone import sglang_routes
+from sglang_kevlar.router.relay.standalone.client_metrics import CountResponses
 from sglang_kevlar.router.relay.standalone.flags import Settings
 from sglang_kevlar.router.relay.standalone.idempotency import RESUMABLE_HEADER, NoResumableStreams
 from sglang_kevlar.router.relay.standalone.keys import ADMIN_ROUTES, KeyCheck
@@ -54,6 +55,8 @@ def application(router: StandaloneRouter, settings: Settings, keys: Keys, metric
     )
     app = AccessCheck(app, ADMIN_ROUTES.need_of, keys)
     app = RequestIds(app, args.request_id_headers)
+    if isinstance(metrics, PrometheusMetrics):
+        app = CountResponses(app, router.client_metrics)
     app = ClientConnections(app, args.stream_keep_alive)
     app = probe_paths.ProbePaths(PageFiles(app), probe_paths.ROUTER_ALIASES)
     return AdminGate(app) if args.admin_port else app
@@ -67,7 +70,7 @@ def _own_routes(router: StandaloneRouter, metrics: NoMetrics) -> FastAPI:
     if isinstance(metrics, PrometheusMetrics):
 
         async def exposition() -> Response:
-            return Response(metrics.exposition(), media_type="text/plain; version=0.0.4")
+            return Response(metrics.exposition(router.client_metrics.collect()), media_type="text/plain; version=0.0.4")
 
         for path in ("/metrics", "/metrics/"):
             app.add_api_route(path, exposition, methods=["GET"])

@@ -25,6 +25,7 @@ from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stall_reports import StallReports
 from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.service import Relay
+from sglang_kevlar.router.relay.standalone.client_metrics import ClientMetrics
 from sglang_kevlar.router.workers.discovery.failover_registry import FailoverWorkerRegistry
 from sglang_kevlar.router.workers.known_answers import compare_workers
 from sglang_kevlar.router.workers.source import ExternalWorkers
@@ -70,6 +71,7 @@ class StandaloneRouter:
         self.workers.drainer = failover.drainer
         stalls = StallReports(RollingLatency(), failover.groups.router)
         failover.hooks.append(stalls)
+        self.client_metrics = ClientMetrics(stalls.latency)
         self.relay = Relay(args, failover, self.workers.table.groups, events, stalls, metrics)
         self.registry = FailoverWorkerRegistry(failover, self.workers, None, api_key)
         self._admin = GroupAdmin(failover, events, stalls.record)
