@@ -6,20 +6,22 @@ One iteration runs every callback that is ready, however many there are.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import heapq
+import itertools
 from collections.abc import Callable
 
 
 class PerIterationLimiter:
-    """Lets ``per_iteration`` actions run in one loop iteration. The others wait, in arrival order."""
+    """Lets ``per_iteration`` actions run in one loop iteration. The others wait, by cost and then by arrival."""
 
     def __init__(self, per_iteration: int) -> None:
         self._per_iteration = self._left = per_iteration
-        self._waiting: deque[Callable[[], object]] = deque()
+        self._waiting: list[tuple[int, int, Callable[[], object]]] = []
+        self._arrivals = itertools.count()
         self._loop: asyncio.AbstractEventLoop | None = None
 
-    def enter(self, act: Callable[[], object]) -> None:
-        """Call ``act`` now, or in a later iteration."""
+    def enter(self, act: Callable[[], object], cost: int = 0) -> None:
+        """Call ``act`` now, or in a later iteration. ``cost``: of the whole job that it is a step of, in any unit."""
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:  # an offline engine is closing a response outside its loop, so no stream waits
@@ -34,12 +36,12 @@ class PerIterationLimiter:
             self._left -= 1
             act()
         else:
-            self._waiting.append(act)
+            heapq.heappush(self._waiting, (cost, next(self._arrivals), act))
 
-    async def passed(self) -> None:
+    async def passed(self, cost: int = 0) -> None:
         """Wait for an iteration that has budget left."""
         entered = asyncio.Event()
-        self.enter(entered.set)
+        self.enter(entered.set, cost)
         await entered.wait()
 
     def _next_iteration(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -50,4 +52,5 @@ class PerIterationLimiter:
             loop.call_soon(self._next_iteration, loop)
         while self._waiting and self._left:
             self._left -= 1
-            self._waiting.popleft()()
+            _, _, act = heapq.heappop(self._waiting)
+            act()

@@ -194,7 +194,8 @@ def test_template_that_prints_the_time_renders_the_same_prompt_later(
 
 def test_other_streams_get_tokens_during_a_long_replay(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pod, "step_s", 0)
-    cut = CarriedStream(CHAT[0], {**CHAT[1], "max_tokens": 400}).continued(pod.url).cuts()[-5]
+    path, body = REQUESTS["responses"]  # its events are numbered, so its outputs cannot be joined
+    cut = CarriedStream(path, {**body, "max_output_tokens": 400}).continued(pod.url).cuts()[-10]
     journal_sizes: set[int] = set()
 
     def note_replay(_: int) -> None:

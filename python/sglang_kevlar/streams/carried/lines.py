@@ -6,18 +6,20 @@ it. So the last MAC authenticates the whole record, and a server that resumes a 
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import hmac
 import io
 import time
 from binascii import b2a_base64
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, TypeAlias
+from itertools import groupby
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
+from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.pod_protocol.carried_record import (
     KEEP_ALIVE_LINE,
@@ -34,9 +36,11 @@ MAX_AGE_S = 3600.0
 STAMP_INTERVAL_S = 60.0
 #: of `MAX_RECORD_BYTES`, this much is left for keep-alives
 KEEP_ALIVE_RESERVE_BYTES = 1 << 20
-#: So much of a record is verified, and so many lines are decoded, in one event loop iteration. Each takes about 1 ms.
-BYTES_PER_ITERATION = 512 << 10
-LINES_PER_ITERATION = 500
+#: So much of a record is verified, or decoded, in one step of about 1 ms.
+VERIFIED_BYTES_PER_STEP = 512 << 10
+DECODED_BYTES_PER_STEP = 48 << 10
+#: for all records together, the shortest first
+_read_steps = PerIterationLimiter(4)
 
 _MAC_BYTES = 12
 #: a MAC in base64, and the line break
@@ -56,11 +60,18 @@ class Text(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     #: see `TakeoverState`
     correct_drafts: list[int] | None = None
 
-    def extend(self, later: Text) -> None:
-        self.text += later.text
-        self.tokens += later.tokens
-        self.reasoning_tokens = later.reasoning_tokens
-        self.correct_drafts = later.correct_drafts
+
+def join_texts(messages: Iterable[Text | bytes]) -> list[Text | bytes]:
+    """The messages, with one `Text` for each run of them."""
+    joined: list[Text | bytes] = []
+    for kind, group in groupby(messages, type):
+        run: list[Any] = list(group)
+        if kind is Text and len(run) > 1:
+            text = "".join([each.text for each in run])
+            tokens = [token for each in run for token in each.tokens]
+            run = [Text(text, tokens, run[-1].reasoning_tokens, run[-1].correct_drafts)]
+        joined += run
+    return joined
 
 
 class Output(msgspec.Struct, tag="output", omit_defaults=True):
@@ -105,9 +116,19 @@ class Binding(msgspec.Struct, tag="binding"):
     local_time: datetime | None = None
 
 
-class Stamp(msgspec.Struct, tag="stamp"):
+class Stamp(msgspec.Struct, tag="stamp", omit_defaults=True):
     #: seconds since the epoch
     time: float
+    #: The size and the CRC-32 of the events that all earlier outputs have become. None unless it is a `Checkpoint`.
+    events: tuple[int, int] | None = None
+
+
+class Checkpoint(NamedTuple):
+    """The first ``outputs`` outputs have become these events (`ResumePoint`)."""
+
+    outputs: int
+    event_bytes: int
+    event_crc: int
 
 
 #: Most lines have only this: the first three fields of a `Text`, which is a whole `Output` of the first request.
@@ -126,29 +147,30 @@ class History:
     binding: Binding | None = None
     #: by the request's number
     origins: dict[int, Origin] = field(default_factory=dict)
-    #: the messages of each `Output`, each with the number of its request
-    outputs: list[list[tuple[int, Text | bytes]]] = field(default_factory=list)
-    #: by index in ``outputs``; see `Output.times`
-    times: dict[int, dict[str, float]] = field(default_factory=dict)
+    outputs: list[ShortOutput | Output] = field(default_factory=list)
+    checkpoints: list[Checkpoint] = field(default_factory=list)
     draws: list[str | float] = field(default_factory=list)
     #: the last `Stamp`
     stamped_at: float = 0.0
 
-    def add(self, item: Item) -> None:
+    def extend(self, items: Iterable[Item]) -> None:
+        for item in items:
+            if type(item) is tuple or type(item) is Output:
+                self.outputs.append(item)
+            else:
+                self._add(item)
+
+    def _add(self, item: Item) -> None:
         match item:
-            case tuple():
-                self.outputs.append([(0, Text(*item))])
-            case Output():
-                if item.times is not None:
-                    self.times[len(self.outputs)] = item.times
-                self.outputs.append([(item.request, message) for message in item.messages])
             case Origin():
                 self.origins[item.request] = item
             case Binding():
                 self.binding = item
             case Stamp():
                 self.stamped_at = item.time
-            case _:
+                if item.events is not None:
+                    self.checkpoints.append(Checkpoint(len(self.outputs), *item.events))
+            case str() | float():
                 self.draws.append(item)
 
 
@@ -186,25 +208,31 @@ class Lines:
         """Verify and decode the lines of earlier servers. Call before `write`. Raises BadRecordError."""
         record = record.replace(KEEP_ALIVE_LINE, b"")
         signed = memoryview(record)[:-_END_BYTES]
-        for begin in range(0, len(signed), BYTES_PER_ITERATION):
-            self._mac.update(signed[begin : begin + BYTES_PER_ITERATION])
-            await asyncio.sleep(0)
+        for begin in range(0, len(signed), VERIFIED_BYTES_PER_STEP):
+            if begin:
+                await _read_steps.passed(len(record))
+            self._mac.update(signed[begin : begin + VERIFIED_BYTES_PER_STEP])
         self._end, self._size = b2a_base64(self._mac.digest()), len(record)
         if not hmac.compare_digest(self._end, record[-_END_BYTES:]):
             raise BadRecordError("it is damaged, or was not written under this cluster key")
         history = History()
-        for number, line in enumerate(io.BytesIO(record), 1):
-            try:
-                items = _decode(line[len(LINE_START) : -_END_BYTES])
-            except msgspec.MsgspecError as error:
-                raise BadRecordError(f"another release has written it: {error}") from None
-            for item in items:
-                history.add(item)
-            if number % LINES_PER_ITERATION == 0:
-                await asyncio.sleep(0)
+        unread = io.BytesIO(record)
+        while lines := unread.readlines(DECODED_BYTES_PER_STEP):
+            history.extend(_items_of(lines))
+            if unread.tell() < len(record):
+                await _read_steps.passed(len(record))
         if abs(age_s := time.time() - history.stamped_at) > MAX_AGE_S:
             raise BadRecordError(f"it has expired: by this server's clock it is {age_s:.0f} s old")
         return history
+
+
+def _items_of(lines: list[bytes]) -> list[Item]:
+    """Decode the lines as one list. Raises BadRecordError."""
+    within_brackets = slice(len(LINE_START) + 1, -_END_BYTES - 1)
+    try:
+        return _decode(b"[%b]" % b",".join([line[within_brackets] for line in lines]))
+    except msgspec.MsgspecError as error:
+        raise BadRecordError(f"another release has written it: {error}") from None
 
 
 def request_digest(path: str, query: bytes, body: bytes) -> bytes:

@@ -35,14 +35,19 @@ from sglang_kevlar.pod_protocol.carried_record import (
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.streams.carried import draws
-from sglang_kevlar.streams.carried.lines import BadRecordError, Binding, History, Lines, request_digest
+from sglang_kevlar.streams.carried.lines import BadRecordError, Binding, Lines, request_digest
 from sglang_kevlar.streams.carried.record import AdapterIdentity, CarriedProgress, refusal
+from sglang_kevlar.streams.carried.replay import Replay
 from sglang_kevlar.streams.resumable.middleware import KEY_HEADER
+from sglang_kevlar.streams.resumable.progress import RestoreError
 
 logger = logging.getLogger(__name__)
 
 #: how long a resume waits for the end of the one that it replaces
 REPLACE_TIMEOUT_S = 2.0
+#: The record of this route gets a checkpoint after so many events (`streams.carried.replay`).
+CHECKPOINT_PATH = "/generate"
+CHECKPOINT_EVENTS = 32
 
 
 class _Resume(NamedTuple):
@@ -82,7 +87,8 @@ class CarriedRecordMiddleware:
         if RESUME_HEADER not in headers:
             if not may_record:
                 return await self._app(scope, receive, send)
-            return await self._serve(scope, _Request(scope, receive), send, Lines(self._key), None, ResumePoint())
+            await self._serve(scope, _Request(scope, receive), send, Lines(self._key), None)
+            return None
         try:
             if not may_record:
                 raise BadRecordError("it has another version, or the request has an Idempotency-Key")
@@ -107,7 +113,10 @@ class CarriedRecordMiddleware:
         await self._end_earlier_resume(binding.record_id)
         resume = self._resumed[binding.record_id] = _Resume(scope.get(client_connection.SCOPE_KEY), asyncio.Event())
         try:
-            await self._serve(scope, request, send, lines, history, point)
+            if not await self._serve(scope, request, send, lines, Replay(history, point, may_join=True)):
+                logger.info("A stream on %s is replayed again, one output at a time", scope["path"])
+                request.rewind()
+                await self._serve(scope, request, send, lines, Replay(history, point, may_join=False))
         finally:
             del self._resumed[binding.record_id]
             resume.has_ended.set()
@@ -125,18 +134,19 @@ class CarriedRecordMiddleware:
         if record_id in self._resumed:
             raise BadRecordError("its stream is running here already")
 
-    async def _serve(
-        self, scope: Scope, request: _Request, send: Send, lines: Lines, history: History | None, point: ResumePoint
-    ) -> None:
-        progress = CarriedProgress(self._failover, self._adapter_identity, lines, history, point.event_bytes)
+    async def _serve(self, scope: Scope, request: _Request, send: Send, lines: Lines, replay: Replay | None) -> bool:
+        """Returns False, and has sent nothing, if the proof has failed with joined outputs."""
+        progress = CarriedProgress(self._failover, self._adapter_identity, lines, replay)
         # The restore's events must not be held back for a first token, because they are checked when it ends.
-        scope[SCOPE_KEY] = RequestOutcome(carried=progress, first_token=history is not None)
+        scope[SCOPE_KEY] = RequestOutcome(carried=progress, first_token=replay is not None)
         request.on_new_binding = progress.bind
         draws.current.set(progress.draws)
+        response = _Response(scope, request.receive, send, progress)
         try:
-            await self._app(scope, request.receive, _Response(scope, request.receive, send, progress, point).send)
+            await self._app(scope, request.receive, response.send)
         finally:
             progress.close()
+        return not response.needs_exact_replay
 
 
 class _Request:
@@ -148,6 +158,8 @@ class _Request:
         #: the start of the body, if it came in one message with the end of the record
         self._first: Message | None = None
         self._pieces: list[bytes] = []
+        #: only of a resumed request
+        self._body = b""
         #: of the record; None for a new request
         self.binding: Binding | None = None
         self.on_new_binding: Callable[[Binding], None] = lambda _: None
@@ -180,30 +192,37 @@ class _Request:
                 self._on_whole_body()
         return message
 
+    def rewind(self) -> None:
+        """Let the endpoint read the body once more."""
+        self._first = {"type": "http.request", "body": self._body}
+
     def _on_whole_body(self) -> None:
         scope = self._scope
-        path = scope["path"].removeprefix(scope.get("root_path", ""))
-        digest = request_digest(path, scope.get("query_string", b""), b"".join(self._pieces))
+        body = b"".join(self._pieces)
+        digest = request_digest(_path_of(scope), scope.get("query_string", b""), body)
         self._pieces.clear()
         if self.binding is None:
             self.on_new_binding(Binding(digest, secrets.token_hex(8), datetime.now()))
         elif self.binding.digest != digest:
             scope[SCOPE_KEY].fail(refusal("it belongs to another request"))
             raise HTTPException(REFUSED_STATUS)
+        else:
+            self._body = body
 
 
 class _Response:
     """Puts the lines before the events. A resumed stream begins only when the restore has given the client's events."""
 
-    def __init__(
-        self, scope: Scope, receive: Receive, send: Send, progress: CarriedProgress, point: ResumePoint
-    ) -> None:
+    def __init__(self, scope: Scope, receive: Receive, send: Send, progress: CarriedProgress) -> None:
         self._scope = scope
         self._receive = receive
         self._send = send
         self._progress = progress
-        self._expected_crc = point.event_crc
-        self._crc = 0
+        self._has_checkpoints = _path_of(scope) == CHECKPOINT_PATH
+        #: Only with checkpoints: how many events this server has written, and the size and CRC-32 of those of all.
+        self._events = 0
+        _, self._event_bytes, self._event_crc = ResumePoint() if progress.replay is None else progress.replay.point
+        self.needs_exact_replay = False
         #: the messages of a resumed stream until it begins; None from then on, and for a new request
         self._held: list[Message] | None = None if progress.recorded is None else []
         self._streams = False
@@ -223,10 +242,19 @@ class _Response:
             if self._streams:
                 return {**message, "headers": [*message["headers"], (RECORD_HEADER, VERSION.encode())]}
         elif self._streams and (body := message.get("body", b"")):
+            if self._has_checkpoints:
+                self._count(body)
             lines = self._progress.take_lines(clock.monotonic()) if self._is_at_line_start else b""
             self._is_at_line_start = body.endswith(b"\n")
             return {**message, "body": lines + body}
         return message
+
+    def _count(self, event: bytes) -> None:
+        self._events += 1
+        if self._events % CHECKPOINT_EVENTS == 0:
+            self._progress.add_checkpoint(self._event_bytes, self._event_crc)
+        self._event_bytes += len(event)
+        self._event_crc = zlib.crc32(event, self._event_crc)
 
     async def _check(self, message: Message, held: list[Message]) -> None:
         progress = self._progress
@@ -237,14 +265,14 @@ class _Response:
             if message["status"] != 200:
                 await self._release(held)
             return None
-        body, has_more = message.get("body", b""), message.get("more_body", False)
-        repeated, new = body[: progress.unproven_bytes], body[progress.unproven_bytes :]
-        self._crc = zlib.crc32(repeated, self._crc)
-        progress.unproven_bytes -= len(repeated)
-        if progress.unproven_bytes and has_more:
+        assert progress.replay is not None
+        has_more = message.get("more_body", False)
+        try:
+            new = progress.replay.compare(message.get("body", b""), has_more)
+        except RestoreError as error:
+            return await self._end(refusal(str(error)))
+        if progress.replay.unproven_bytes:
             return None
-        if progress.unproven_bytes or self._crc != self._expected_crc:
-            return await self._end(refusal("it writes other events than the client has"))
         held.append({**message, "body": new})
         if progress.is_admitted or not has_more:
             await self._release(held)
@@ -259,11 +287,19 @@ class _Response:
         """Respond with an error. The endpoint then sees a disconnect, and what it still sends is dropped."""
         self._is_refused = True
         self._progress.close()
-        if failure.kind in ("not_continuable", "weights"):
+        replay = self._progress.replay
+        if failure.kind == "not_continuable" and replay is not None and replay.has_joined:
+            self.needs_exact_replay = True  # the endpoint ends too, because its restore aborts its requests
+        elif failure.kind in ("not_continuable", "weights"):
             cause = OTHER_WEIGHTS if failure.kind == "weights" else self._progress.refusal_cause
             await _refuse(failure, cause, self._scope, self._receive, self._send)
         else:
             await error_response(self._scope, failure)(self._scope, self._receive, self._send)
+
+
+def _path_of(scope: Scope) -> str:
+    path: str = scope["path"]
+    return path.removeprefix(scope.get("root_path", ""))
 
 
 async def _refuse(failure: Failure, cause: bytes, scope: Scope, receive: Receive, send: Send) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import time
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import date
 from operator import attrgetter
@@ -32,7 +33,8 @@ from sglang_kevlar.server import media
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
 from sglang_kevlar.streams.carried.draws import Draws
-from sglang_kevlar.streams.carried.lines import Binding, History, Item, Lines, Origin, Output, Text
+from sglang_kevlar.streams.carried.lines import Binding, History, Item, Lines, Origin, Output, Stamp, Text, join_texts
+from sglang_kevlar.streams.carried.replay import Replay
 from sglang_kevlar.streams.resumable import messages
 from sglang_kevlar.streams.resumable.progress import Arrived, Progress, Recorded, RestoreError, take_messages
 from sglang_kevlar.upstream.adapter import messages_api, outputs_api
@@ -86,19 +88,20 @@ class CarriedProgress(Progress):
         failover: SglangFailover,
         adapter_identity: AdapterIdentity,
         lines: Lines,
-        history: History | None,
-        event_bytes: int,
+        replay: Replay | None,
     ) -> None:
-        """``history``: None for a new request. ``event_bytes``: see `ResumePoint`."""
+        """``replay``: None for a new request."""
         super().__init__("")
+        self.replay = replay
+        history = None if replay is None else replay.history
         if history is not None:
             self.recorded = Recorded(history.outputs, False, None, max(history.origins, default=0) + 1)
         self._failover = failover
         self._adapter_identity = adapter_identity
         self._lines = lines
         self._history = history or History()
-        #: how many of the history's outputs the endpoint has got
-        self._restored = 0
+        #: the output of the restore that the endpoint gets next
+        self._restored: Output | None = None
         #: by request id
         self._parts: dict[str, _Part] = {}
         self._numbered: list[_Part] = []
@@ -117,8 +120,6 @@ class CarriedProgress(Progress):
         self.is_admitted = history is None
         #: the value of `RESUME_HEADER` in a refusal, unless the weights are the cause
         self.refusal_cause = REFUSED
-        #: how much of the events that the client has the endpoint has yet to write again
-        self.unproven_bytes = event_bytes
 
     def bind(self, binding: Binding) -> None:
         """Call for a new record, before its first line."""
@@ -227,14 +228,19 @@ class CarriedProgress(Progress):
             _drop_later_tokens(output)
         # The native API shows times. They go last, so that their order does not depend on which ones a server has.
         times = {name: meta_info.pop(name) for name in [name for name in meta_info if type(meta_info[name]) is float]}
-        if self._restored < len(self._history.outputs):
-            times = self._history.times.get(self._restored, part.times)
-            self._restored += 1
-        elif self.unrecordable is None and (taken := _joined(take_messages(part.arrived, output))):
+        if self._restored is not None:
+            times = part.times if self._restored.times is None else self._restored.times
+            self._restored = None
+        elif self.unrecordable is None and (taken := join_texts(take_messages(part.arrived, output))):
             self._unsent.append(Output(taken, part.number, None if times == part.times else times).shortened())
         part.times = times
         meta_info.update(times)
         return output
+
+    def add_checkpoint(self, event_bytes: int, event_crc: int) -> None:
+        """The outputs of all lines that were taken have become these events."""
+        if self._unsent:  # otherwise the restore may have outputs left
+            self._unsent.insert(0, Stamp(time.time(), (event_bytes, event_crc)))
 
     def take_lines(self, now: float) -> bytes:
         if self.unrecordable is not None:
@@ -310,6 +316,12 @@ class CarriedProgress(Progress):
                 return "its prompt is not known to be the same"
         return ""
 
+    def outputs_to_restore(self) -> Iterator[list[tuple[int, Text | bytes]]]:
+        assert self.replay is not None
+        for output in self.replay.outputs():
+            self._restored = output
+            yield [(output.request, message) for message in output.messages]
+
     def read(self, message: Any) -> tuple[int, Any, TakeoverState]:
         number, content = message
         part = self._numbered[number]
@@ -347,8 +359,10 @@ class CarriedProgress(Progress):
         return refusal(why)
 
     def refusal_after_restore(self) -> Failure | None:
+        if self.replay is not None and self.replay.unproven_bytes:
+            return refusal("it ends before the events that the client has")
         self._history.outputs.clear()  # they take far more memory than the journal's tokens
-        return refusal("it ends before the events that the client has") if self.unproven_bytes else None
+        return None
 
 
 def _changing_state(entry: Entry) -> object:
@@ -361,18 +375,6 @@ def _has_only_tokens(batch: Any, row: int) -> bool:
         return False
     has_more = any(values[row] is not None for values in _occasional_fields(batch) if values)
     return not (has_more or outputs_api.was_retracted(batch, row) or messages_api.has_customized_info(batch))
-
-
-def _joined(taken: list[Any]) -> list[Any]:
-    """With one `Text` for each run of them. A slow client gets many messages as one output, which is restored in one
-    event loop iteration."""
-    joined: list[Any] = []
-    for message in taken:
-        if joined and type(message) is Text and type(joined[-1]) is Text:
-            joined[-1].extend(message)
-        else:
-            joined.append(message)
-    return joined
 
 
 def _drop_later_tokens(output: dict[str, Any]) -> None:

@@ -13,6 +13,7 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.in_flight import SglangRequest
@@ -23,6 +24,8 @@ from sglang_kevlar.upstream.adapter import outputs_api
 
 #: how many requests of a batch are placed or ended in one event loop iteration
 REQUESTS_PER_ITERATION = 16
+#: bounds the outputs that all restores deliver in one iteration: a lost server leaves hundreds of streams at once
+_restore_steps = PerIterationLimiter(16)
 
 
 class ResumableStreamHooks(RequestHooks):
@@ -72,8 +75,10 @@ class ResumableStreamHooks(RequestHooks):
 
     async def _restore_outputs(self, requests: Sequence[SglangRequest], progress: Progress, recorded: Recorded) -> bool:
         """Returns whether the endpoint has handled them all. Raises what `Progress.read` does."""
-        for output in recorded.outputs:
+        if recorded.outputs:
             await recorded.wanted()
+        for step, output in enumerate(progress.outputs_to_restore()):
+            await _restore_steps.passed(len(recorded.outputs) - step)  # the streams resume one after the other
             async with self._failover.lock:
                 for message in output:
                     if recorded.left:
@@ -83,7 +88,6 @@ class ResumableStreamHooks(RequestHooks):
                         recorded.leave()
                         return False
                     await self._restore_message(requests[number], progress, batch, state)
-        if recorded.outputs:
             await recorded.wanted()
         return not recorded.left
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sglang_kevlar.core.failure import Failure
@@ -53,9 +53,9 @@ class Recorded:
     """The outputs that a lost frontend recorded. They are restored to the endpoint before any new output."""
 
     def __init__(
-        self, outputs: Sequence[Sequence[Any]], ended: bool, failure: FailureValues | None, request_count: int = 0
+        self, outputs: Sequence[Any], ended: bool, failure: FailureValues | None, request_count: int = 0
     ) -> None:
-        """``outputs``: the messages of each (`Progress.read`)."""
+        """``outputs``: see `Progress.outputs_to_restore`."""
         self.outputs = outputs
         #: The restore begins when the endpoint has submitted so many requests. 0 if there is nothing to restore.
         self.request_count = request_count or (1 if outputs or ended else 0)
@@ -140,6 +140,13 @@ class Progress:
 
     def add(self, rid: str, position: float, message: bytes) -> None:
         self.arrived.append(Arrived(message, position))
+
+    def outputs_to_restore(self) -> Iterable[Sequence[Any]]:
+        """The messages of each output, for `read`. The endpoint has handled one before the next is taken.
+
+        Raises RestoreError.
+        """
+        return () if self.recorded is None else self.recorded.outputs
 
     def read(self, message: Any) -> tuple[int, Any, TakeoverState]:
         """Decode the next message of the restore. Returns the number of its request, and what `messages.read` does.
