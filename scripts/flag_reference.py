@@ -112,7 +112,7 @@ COMMANDS = {
     "install-engine": Command(install_engine.main, "[installs SGLang](../getting-started/install.md)."),
     "shadow_sizing": Command(
         shadow_sizing.main,
-        "estimates the memory and bandwidth that KV cache replication needs. It reads only the model's `config.json`.",
+        "estimates the memory and bandwidth that KV cache replication needs. It loads no weights.",
     ),
     "cluster.serving": Command(
         serving.main,
