@@ -37,6 +37,8 @@ from kevlar_testing.waiting import eventually
 from sglang_kevlar.chaos.protocol import CorruptKVCommand, CorruptWeightsCommand
 from sglang_kevlar.integrity.candidates import CACHED_PROBE_TOKENS
 from sglang_kevlar.integrity.kv_audit import PIECE_TOKENS
+from sglang_kevlar.pod_protocol.corruption_report import CORRUPTION_FIELD
+from sglang_kevlar.pod_protocol.sibling_report import REPORT_HEADER
 
 pytestmark = pytest.mark.gate
 
@@ -65,6 +67,10 @@ def is_healthy(response: Response, expected: list[Response]) -> bool:
 def metric(server: Server, name: str, *labels: str) -> float:
     lines = [line for line in server.get("/metrics").text.splitlines() if line.startswith((f"{name}{{", f"{name} "))]
     return sum(float(line.split()[-1]) for line in lines if all(label in line for label in labels))
+
+
+def report_to_routers(server: Server) -> dict[str, object] | None:
+    return httpx.get(f"{server.url}/v1/loads", headers={REPORT_HEADER: b"1"}, timeout=60).json()[CORRUPTION_FIELD]
 
 
 def test_noise_in_a_shared_prefix_is_repaired_with_default_flags(models: Path, tmp_path: Path) -> None:
@@ -201,6 +207,7 @@ def test_a_replica_with_damaged_weights_is_marked_while_it_is_the_last_and_else_
     [finding] = findings(server)[earlier:]
     assert (finding["group"], finding["kind"], finding["state"]) == (1, "known_answer", "reported")
     assert (server.group(1)["state"], server.group(1)["epoch"]) == ("ready", epoch)
+    server.wait(lambda _: audit(server) and report_to_routers(server), "the report to routers")
     marked = ask(server, 0)
     assert marked.meta_info["cached_tokens"] == 0
     assert server.log.read_text().count("Discarded the KV cache") == discards + 1
@@ -217,6 +224,7 @@ def test_a_replica_with_damaged_weights_is_marked_while_it_is_the_last_and_else_
     assert not any("corruption" in each.meta_info.get("kevlar", {}) for each in responses)
     [finding] = wait_repaired(server, earlier)
     assert marked.rid in finding["rids"] and server.group(1)["epoch"] == epoch + 1
+    assert report_to_routers(server) is None
     assert ctl(server, "drain", "0").returncode == 0
     assert all(is_healthy(each, expected) and "kevlar" not in each.meta_info for each in baselines(server))
     assert ctl(server, "undrain", "0").returncode == 0

@@ -28,7 +28,8 @@ Configuration version upstream model model_digest tp pp dtype quantization kv_ca
   flags
 Flags given agreed decided commits
 GroupState epoch phase init_info cause kind failure hang_report recovery worn_s quiet_s primary suspicions pids role
-  loads shadow shadow_endpoints shadow_ranks busy hang_state
+  loads shadow shadow_endpoints shadow_ranks busy hang_state corruption
+CorruptionReport keeps_failing difference threshold
 HangState has_verdict number snapshots
 Snapshot name pid host makes_progress phase state has_answered stacks
 Suspicion text symptom
@@ -58,6 +59,7 @@ over session reason
 BY_POSITION = """
 ResumedGenerateReqInput resume
 SwitchFeaturesReq switches
+ReportCorruptionReq report
 ShadowPlanReq content target flushing last_flush
 CopyKvEarlyReq extra_key cache_salt tokens for_dp_rank
 TransferKvReq extra_key cache_salt tokens source room
@@ -111,7 +113,7 @@ def messages_by_position() -> dict[str, list[str]]:
 
 
 def test_messages_between_frontend_and_group_are_those_of_the_cluster_version() -> None:
-    assert protocol.CLUSTER_VERSION == 3, "write the new messages down here"
+    assert protocol.CLUSTER_VERSION == 4, "write the new messages down here"
     assert messages_by_name() == listed(BY_NAME)
     assert messages_by_position() == listed(BY_POSITION)
     assert list(Symptom) == SYMPTOMS.split()

@@ -20,6 +20,7 @@ from sglang_kevlar.core.group_messages import GroupPhase, LossKind
 from sglang_kevlar.core.hang_report import HangReport, Snapshot
 from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.kv.replication.protocol import ShadowCounters
+from sglang_kevlar.pod_protocol.corruption_report import CorruptionReport
 
 if TYPE_CHECKING:
     from sglang_kevlar.config.plan import KevlarArgs
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 #: Frontends, groups and nodes talk to each other only if this number is equal. It covers these messages and all that
 #: they carry, including `streams.peers.protocol` and the events that a frontend makes of a peer's records. Raise it
 #: with the first change to any of them after a release (`test/unit/test_versions.py`).
-CLUSTER_VERSION = 3
+CLUSTER_VERSION = 4
 
 #: ZMQ closes a connection on which a larger frame arrives. So the sender checks each payload first (`payload_problem`).
 MAX_FRAME_BYTES = 64 << 20
@@ -109,6 +110,8 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     busy: bool = False
     #: Only from a node that is ready.
     hang_state: HangState | None = None
+    #: What a primary has last said of its audits. It lasts across epochs, and outlives that frontend.
+    corruption: CorruptionReport | None = None
 
 
 class _Message(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="type"):

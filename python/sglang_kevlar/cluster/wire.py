@@ -28,6 +28,7 @@ from sglang_kevlar.weights.messages import (
 from sglang_kevlar.worker.messages import (
     QueueReportOutput,
     RefusedReqOutput,
+    ReportCorruptionReq,
     ResumedGenerateReqInput,
     StartedReqOutput,
     SwitchFeaturesReq,
@@ -62,6 +63,7 @@ _TO_GROUP: tuple[type, ...] = (
     io_struct.AbortReq,
     ShadowPlanReq,
     SwitchFeaturesReq,
+    ReportCorruptionReq,
     CopyKvEarlyReq,
     TransferKvReq,
     *READS,

@@ -38,6 +38,13 @@ class Borrowing:
         """Whether a borrowed group takes new requests, or would if it had capacity."""
         return False
 
+    def ask_for_peer(self) -> bool:
+        """Whether a borrowed group has passed an audit since the first of these calls, and is no other server's peer.
+
+        The request lapses unless it is repeated.
+        """
+        return False
+
     def on_lender_lost(self, lifecycle: GroupLifecycle, requests: Sequence[InFlight]) -> None:
         """A borrowed group has been lost with these requests. They have their strikes, and migrate after this call."""
 

@@ -28,6 +28,7 @@ from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
+from sglang_kevlar.pod_protocol.corruption_report import CorruptionReport
 from sglang_kevlar.pod_protocol.sibling_report import SiblingReport
 
 if TYPE_CHECKING:
@@ -345,6 +346,8 @@ class KnownGroup:
         self.withheld = ""
         #: what each request that runs on the group is marked with
         self.marks: Marks = {}
+        #: of a remote group or an external worker: what it says of its audits (`integrity.shared_findings`)
+        self.corruption: CorruptionReport | None = None
         #: whether a restart has left an external worker with other weights than the rest (`router.workers.weights`)
         self.weights_differ = False
         #: whether those are weights that the rest have left, so that it gets only what they cannot start soon

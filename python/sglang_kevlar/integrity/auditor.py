@@ -24,6 +24,7 @@ from sglang_kevlar.integrity.repair import Repairs
 from sglang_kevlar.integrity.report import Finding, IntegrityReport, Json
 from sglang_kevlar.integrity.scores import GROSS_DIFFERENCE, HealthyLevel, Scores, difference
 from sglang_kevlar.integrity.sglang_probes import SglangProbes
+from sglang_kevlar.integrity.standing import PeerLease
 from sglang_kevlar.integrity.traffic import Traffic
 from sglang_kevlar.integrity.wrong_answers import WrongAnswer
 from sglang_kevlar.server.failover import SglangFailover
@@ -96,6 +97,7 @@ class Auditor:
         #: held while all groups are asked because one has given a wrong answer
         self._asking_all = asyncio.Lock()
         self._calibrating = asyncio.Lock()
+        self._peer_lease = PeerLease()
 
     # ---- when ----------------------------------------------------------------------------------------------------
 
@@ -128,6 +130,17 @@ class Auditor:
         results = await asyncio.gather(*rounds)
         self._remember()
         return [row for rows in results for row in rows]
+
+    def serve_as_peer(self, sibling: str) -> bool:
+        """See `ServerPlugin.serve_as_peer`. A new lease makes the groups give their known answer at once."""
+        began_before = self._peer_lease.began_at
+        if not self._peer_lease.acquire(sibling, clock.monotonic()):
+            return False
+        if self._peer_lease.began_at != began_before:
+            for schedule in self._schedules.values():
+                schedule.answered_at = None
+                schedule.next_round_at = self._peer_lease.began_at
+        return self._wrong.is_sound_since(self._peer_lease.began_at)
 
     def _remember(self) -> None:
         self._memory.save(self._known.items(), self._report.findings)
@@ -349,7 +362,7 @@ class Auditor:
             if schedule.inconclusive_answers >= MAX_INCONCLUSIVE_ANSWERS and not self._wrong.is_wrong(group):
                 schedule.answered_at = began
             return self._report.inconclusive(group, "known_answer", str(error)), None
-        schedule.answered_at = began
+        schedule.answered_at = began if began >= self._peer_lease.began_at else None
         if verdict.is_corrupt and (known.proves_wrong(group) or self._wrong.is_wrong(group)):
             wrong = WrongAnswer(group, channel.epoch, verdict, began, is_gross=verdict.difference > GROSS_DIFFERENCE)
             return self._report.audited(group, "known_answer", verdict), wrong

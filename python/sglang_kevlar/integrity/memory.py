@@ -13,6 +13,7 @@ from sglang_kevlar.core.layout import Layout
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.integrity.known_answer import KnownAnswer
 from sglang_kevlar.integrity.report import Finding
+from sglang_kevlar.pod_protocol.corruption_report import CorruptionReport
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +31,7 @@ class AuditMemory:
         """``local_groups``: how many groups keep their ids. The next frontend numbers remote groups anew."""
         self._path, self._local_groups = path, local_groups
         self._restarts_path = f"{path}.restarts"
+        self._reports_path = f"{path}.reports"
         self._saved = b""
 
     def load(self) -> Remembered:
@@ -59,6 +61,16 @@ class AuditMemory:
             write_atomically(self._restarts_path, msgspec.json.encode(restarted_at))
         except OSError as error:
             logger.warning("The next frontend will not know of an audit's restart, which cannot be saved: %s", error)
+
+    def load_reports(self) -> dict[int, CorruptionReport]:
+        """What the first frontend has published of the groups of this host."""
+        return read_json_if_exists(self._reports_path, dict[int, CorruptionReport]) or {}
+
+    def save_reports(self, reports: dict[int, CorruptionReport]) -> None:
+        try:
+            write_atomically(self._reports_path, msgspec.json.encode(reports))
+        except OSError as error:
+            logger.warning("Routers may not learn of an audit's result, which cannot be saved: %s", error)
 
     def _without_remote_ids(self, known: KnownAnswer) -> KnownAnswer:
         """A remote witness still counts, under a number that no group has."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
 from fastapi import HTTPException
@@ -10,14 +10,17 @@ from fastapi import HTTPException
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.feature_switches import DISTRUSTED, WEIGHT_DAEMONS
 from sglang_kevlar.core.group_lifecycle import DrainOwner, KnownGroup
+from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.recovery import RESET
 from sglang_kevlar.integrity import standing
 from sglang_kevlar.integrity.kv_audit import Verdict
 from sglang_kevlar.integrity.memory import AuditMemory
 from sglang_kevlar.integrity.report import Finding, IntegrityReport
+from sglang_kevlar.integrity.shared_findings import SharedFindings
 from sglang_kevlar.integrity.wrong_answers import Drains, NameRequests, WrongAnswer, WrongAnswers, warning_of
+from sglang_kevlar.pod_protocol.corruption_report import CorruptionReport
 from sglang_kevlar.server.failover import SglangFailover
-from sglang_kevlar.worker.messages import SwitchFeaturesReq
+from sglang_kevlar.worker.messages import ReportCorruptionReq, SwitchFeaturesReq
 
 
 class GroupActions(Drains, Protocol):
@@ -54,6 +57,8 @@ class Repairs:
         self._args = failover.plan.kevlar
         self._restarted_at = memory.load_restarts()
         self.wrong_answers = WrongAnswers(failover, self._args, report, actions, name_requests, self)
+        self._saved_reports = memory.load_reports()
+        failover.hooks.append(SharedFindings(failover, self.wrong_answers, self._own_groups, self._publish))
         #: how many findings of corrupt KV wait for their discard
         self.discards = 0
         #: by group: the finding of corrupt KV that was not discarded. Its responses stay marked.
@@ -65,6 +70,18 @@ class Repairs:
             finding.state = "reported" if finding.state == "repairing" else finding.state
             self._report.findings.append(finding)
         self.wrong_answers.inherit(each for each in reversed(self._report.findings) if each.is_proven_wrong_answer)
+
+    def _own_groups(self) -> Iterator[KnownGroup]:
+        return (known for known in self._failover.worker_groups.all_known() if known.exact and not known.is_borrowed)
+
+    def _publish(self, channel: Channel, report: CorruptionReport | None) -> None:
+        if channel.remote:
+            if report != channel.lifecycle.known.corruption:
+                self._failover.groups.send(channel, ReportCorruptionReq(report=report))
+        elif report != self._saved_reports.get(channel.group):
+            reports = self._saved_reports | {channel.group: report}
+            self._saved_reports = {group: each for group, each in reports.items() if each is not None}
+            self._memory.save_reports(self._saved_reports)
 
     def _require_new_processes(self, group: int) -> None:
         """If the group fails now, it must get new processes, which may cure it."""

@@ -19,8 +19,12 @@ from sglang_kevlar.integrity.report import log_affected
 from sglang_kevlar.integrity.scores import floor_for
 from sglang_kevlar.integrity.service import IntegrityService
 from sglang_kevlar.integrity.sglang_probes import SglangProbes
+from sglang_kevlar.integrity.shared_findings import report_to_routers
 from sglang_kevlar.integrity.traffic import Traffic
 from sglang_kevlar.integrity.wrong_answers import mark_group
+from sglang_kevlar.pod_protocol.corruption_report import CORRUPTION_FIELD, CorruptionReport
+from sglang_kevlar.server import middleware
+from sglang_kevlar.server.loads_reports import ReportInLoads
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.upstream.adapter import http_api
@@ -36,6 +40,7 @@ class IntegrityPlugin(ServerPlugin):
     def __init__(self, plan: LaunchPlan, paths: Paths) -> None:
         #: None unless this frontend sends probes to worker groups
         self._repairs: Repairs | None = None
+        self._auditor: Auditor | None = None
         #: None unless worker groups are audited
         self._traffic: Traffic | None = None
         self._is_first = paths.frontend == 0
@@ -62,8 +67,8 @@ class IntegrityPlugin(ServerPlugin):
             report, why_restart_harms = self.service.report, frontend.control.why_restart_harms
             self._repairs = Repairs(failover, manager, report, self.name_requests, self._memory, why_restart_harms)
             floor = floor_for(manager.model_config.dtype)
-            auditor = Auditor(failover, report, self._repairs, floor, self._prompt(), self._memory)
-            self.service.audits.append(auditor)
+            self._auditor = Auditor(failover, report, self._repairs, floor, self._prompt(), self._memory)
+            self.service.audits.append(self._auditor)
 
     def _prompt(self) -> array[int]:
         tokenizer, config = self._manager.tokenizer, self._manager.model_config
@@ -99,6 +104,17 @@ class IntegrityPlugin(ServerPlugin):
         for group in self._failover.worker_groups.ids():
             warning = "" if self._repairs is None else self._repairs.wrong_answers.warning_for(group)
             await self._manager.others.too("name_affected_requests", group, clock.monotonic(), None, warning)
+
+    def serve_as_peer(self, sibling: str) -> bool:
+        return self._auditor is not None and self._auditor.serve_as_peer(sibling)
+
+    def _report_to_routers(self) -> CorruptionReport | None:
+        groups = (known for known in self._failover.worker_groups.all_known() if not known.is_borrowed)
+        return report_to_routers(groups, self._memory.load_reports())
+
+    def wrap_app(self, app: FastAPI) -> None:
+        if self._audits_groups:
+            middleware.add_outermost(app, ReportInLoads, CORRUPTION_FIELD, self._report_to_routers)
 
     def add_routes(self, app: FastAPI) -> None:
         self.service.add_routes(app, http_api.add_admin_route)

@@ -14,6 +14,8 @@ FAILURES_TO_LEAVE = 3
 PASSES_TO_RETURN, MAX_PASSES_TO_RETURN = 3, 384
 #: Audits restart a group at most once in this time, and forget its relapses after it.
 DAY_S = 24 * 3600.0
+#: A server is free to be another sibling's peer once the first has not asked for this long.
+PEER_LEASE_S = 3.0
 
 
 @dataclass
@@ -73,6 +75,24 @@ class Relapses:
         passes = self.passes_to_return(now)
         self._passes = min(MAX_PASSES_TO_RETURN, 2 * passes) if kept_failing else passes
         self._recovered_at = now
+
+
+@dataclass
+class PeerLease:
+    """A server is the peer of one failing sibling at a time. So audits never take more than half of a fleet."""
+
+    sibling: str = ""
+    began_at: float = -math.inf
+    _renewed_at: float = -math.inf
+
+    def acquire(self, sibling: str, now: float) -> bool:
+        """Begin or renew the sibling's lease. Returns False if another sibling has it."""
+        if now - self._renewed_at >= PEER_LEASE_S:
+            self.sibling = sibling
+            self.began_at = now
+        if sibling == self.sibling:
+            self._renewed_at = now
+        return sibling == self.sibling
 
 
 def may_be_out(passing_peers: int, peers_out: int) -> bool:

@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias
+from weakref import WeakKeyDictionary
 
 from fastapi import HTTPException
 
@@ -23,8 +24,9 @@ from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import DrainOwner, KnownGroup
 from sglang_kevlar.integrity import standing
 from sglang_kevlar.integrity.kv_audit import Verdict
-from sglang_kevlar.integrity.report import Finding, IntegrityReport
+from sglang_kevlar.integrity.report import MAX_SHOWN_DIFFERENCE, Finding, FindingState, IntegrityReport
 from sglang_kevlar.integrity.standing import Relapses, Standing
+from sglang_kevlar.pod_protocol.corruption_report import CorruptionReport
 
 logger = logging.getLogger(__name__)
 
@@ -79,6 +81,9 @@ class _Failing:
     standing: Standing
     #: Only a peer that has passed since then shows that the fault is this group's.
     began_at: float
+    #: whether another frontend has found it, and whether that one has since reported its end
+    is_reported: bool = False
+    is_cleared: bool = False
     #: since when audits keep it out of service; None while it may serve
     out_since: float | None = None
     #: when it last had a reason to be out
@@ -91,6 +96,13 @@ class _Failing:
     restart: tuple[int, float] | None = None
     #: what the log has said about it, so that no poll repeats that
     logged: set[str] = field(default_factory=set)
+
+    @property
+    def is_out(self) -> bool:
+        """Its auditor may have taken a reported group out of service too."""
+        lifecycle = self.known.lifecycle
+        is_unready = bool(lifecycle.suspicions) or not lifecycle.is_up_to_date
+        return self.out_since is not None or (self.is_reported and is_unready)
 
 
 def mark_group(failover: Failover[Any], group: int, warning: str) -> None:
@@ -143,6 +155,8 @@ class WrongAnswers:
         self._passed_at: dict[int, float] = {}
         #: see `set_disputed`
         self._disputed: frozenset[int] = frozenset()
+        #: of the groups that other frontends audit
+        self._reports: WeakKeyDictionary[KnownGroup, CorruptionReport] = WeakKeyDictionary()
 
     # ---- results of audits ---------------------------------------------------------------------------------------
 
@@ -155,7 +169,14 @@ class WrongAnswers:
             return warning_of(self._failing[group].finding)
         if group in self._disputed:
             return f"worker group {group} and another give different answers to a fixed probe, and either may be wrong"
+        if self._failover.worker_groups.known(group) in self._reports:
+            return f"another frontend's audit suggests that worker group {group} is corrupt"
         return ""
+
+    def is_sound_since(self, since: float) -> bool:
+        """Whether no group fails, and one that serves has passed an audit since then."""
+        serving = self._failover.groups.router.groups
+        return not self._failing and any(self._has_passed_since(group, since) for group in serving)
 
     def needs_answer_of(self, peer: int, group: int) -> bool:
         """Whether it is unknown if ``peer`` has the fault that ``group`` has just shown."""
@@ -195,7 +216,7 @@ class WrongAnswers:
         """These groups contradict each other, and no majority says which is wrong. All serve, with marked responses."""
         changed, self._disputed = self._disputed ^ frozenset(groups), frozenset(groups)
         for group in changed - self._failing.keys():
-            self._failover.spawn(self._name_disputed(group))
+            self._failover.spawn(self._renew_mark(group))
 
     def inherit(self, findings: Iterable[Finding]) -> None:
         """Take over the open findings of an earlier frontend. They hold until their groups have answered again."""
@@ -219,12 +240,60 @@ class WrongAnswers:
         self._failing[known.id] = failing
         return failing
 
+    # ---- findings of other frontends (`integrity.shared_findings`) -----------------------------------------------
+
+    def report_on(self, known: KnownGroup) -> CorruptionReport | None:
+        failing = self._failing.get(known.id)
+        if failing is None or not (self._acts and failing.standing.keeps_failing):
+            return CorruptionReport() if "corruption" in known.marks else None
+        verdict = failing.finding.verdict
+        return CorruptionReport(True, min(verdict.difference, MAX_SHOWN_DIFFERENCE), verdict.threshold)
+
+    def on_report(self, known: KnownGroup) -> None:
+        """Follow `KnownGroup.corruption`. The group's auditor restarts it, and decides when it has recovered."""
+        report, before = known.corruption, self._reports.get(known)
+        if report == before:
+            return
+        failing = self._failing.get(known.id)
+        if report is None:
+            del self._reports[known]
+        else:
+            self._reports[known] = report
+        if report is not None and report.keeps_failing:
+            failing = failing or self._begin_reported(known, report)
+            failing.standing.keeps_failing = True
+            failing.is_cleared = False
+        elif failing is not None and before is not None:
+            failing.is_cleared = report is None or before.keeps_failing
+        self._failover.spawn(self._renew_mark(known.id))
+
+    def _begin_reported(self, known: KnownGroup, report: CorruptionReport) -> _Failing:
+        finding = Finding(known.id, "known_answer", Verdict(report.difference, report.threshold, is_corrupt=True))
+        self._report.findings.append(finding)
+        failing = self._begin(known, finding, clock.monotonic())
+        failing.is_reported = True
+        self._failover.spawn(self._follow(failing))
+        return failing
+
+    def take_over(self, known: KnownGroup) -> None:
+        """This frontend audits the group. A reported finding holds until the group passes here."""
+        if self._reports.pop(known, None) is not None:
+            self._failover.spawn(self._renew_mark(known.id))
+
+    def end_stale_drain(self, known: KnownGroup) -> None:
+        """An earlier frontend may have drained the group for a report that has ended since."""
+        awaits_own_audit = self._args.audit_workers and not known.exact
+        if "audit" in known.drains and not (known.id in self._failing or awaits_own_audit):
+            self._failover.spawn(self._undrain_if_sound(known.id))
+
     # ---- from a finding to its end -------------------------------------------------------------------------------
 
     async def _follow(self, failing: _Failing) -> None:
         group = failing.known.id
         await self._name(failing, self._passed_at.get(group, 0.0))
         while self._failover.worker_groups.known(group) is failing.known:
+            if failing.is_cleared:
+                return await self._end(failing, "repaired")
             if failing.standing.has_recovered and await self._recover(failing):
                 return
             if failing.standing.failed_epoch is not None:
@@ -264,16 +333,19 @@ class WrongAnswers:
             other = self._failing.get(known.id)
             if known is failing.known or known.is_borrowed or known.worker_type != failing.known.worker_type:
                 continue
-            if other is not None and other.out_since is not None:
+            if other is not None and other.is_out:
                 peers_out += 1
                 continue
-            if failing.out_since is None:
+            if failing.out_since is None and not failing.is_reported:
                 passes = other is None and self._has_passed_since(known.id, failing.began_at)
             else:
                 passes = other is None or not other.standing.keeps_failing
             if passes and known.lifecycle.is_up_to_date and not known.lifecycle.is_cordoned:
                 passing += 1
-        return standing.may_be_out(passing, peers_out)
+        if standing.may_be_out(passing, peers_out):
+            return True
+        may_use_sibling = standing.may_be_out(passing + 1, peers_out) and not failing.is_readmitted
+        return may_use_sibling and self._failover.groups.borrowing.ask_for_peer()
 
     def _has_passed_since(self, group: int, since: float) -> bool:
         return self._passed_at.get(group, -math.inf) >= since
@@ -332,17 +404,24 @@ class WrongAnswers:
             problem = await self._discard_kv_of(group)
         if not results.has_recovered:
             return False
-        del self._failing[group]
         self._relapses[group].on_recovery(clock.monotonic(), results.keeps_failing)
+        await self._end(failing, "repair failed" if problem else "repaired")
+        return True
+
+    async def _end(self, failing: _Failing, state: FindingState) -> None:
+        group = failing.known.id
+        del self._failing[group]
         await self._name(failing, failing.finding.found_at)
         if "audit" in failing.known.drains and group not in self._failing:
             await self._try(failing, self._drains.undrain_group(group, "audit"))
-        self._report.settle(failing.finding, "repair failed" if problem else "repaired")
-        return True
+        self._report.settle(failing.finding, state)
 
     async def _end_inherited_drain(self, group: int) -> None:
-        """Findings of remote groups and external workers end with their frontend, but drains do not."""
+        """A finding may end with its frontend, but a drain does not."""
         await self._discard_kv_of(group)
+        await self._undrain_if_sound(group)
+
+    async def _undrain_if_sound(self, group: int) -> None:
         if group not in self._failing:
             with contextlib.suppress(HTTPException):  # the group has left
                 await self._drains.undrain_group(group, "audit")
@@ -357,7 +436,7 @@ class WrongAnswers:
         group = failing.known.id
         failing.finding.rids |= dict.fromkeys(await self._name_requests(group, since, None, self.warning_for(group)))
 
-    async def _name_disputed(self, group: int) -> None:
+    async def _renew_mark(self, group: int) -> None:
         await self._name_requests(group, clock.monotonic(), None, self.warning_for(group))
 
     async def _try(self, failing: _Failing, action: Awaitable[None]) -> bool:

@@ -26,7 +26,7 @@ from sglang_kevlar.router.workers import tls
 from sglang_kevlar.router.workers.discovery import routes
 from sglang_kevlar.router.workers.discovery.failover_registry import FailoverWorkerRegistry
 from sglang_kevlar.router.workers.discovery.pod_watch import pod_watches
-from sglang_kevlar.router.workers.known_answers import compare_workers
+from sglang_kevlar.router.workers.known_answers import follow_audits
 from sglang_kevlar.router.workers.probe import FirstWorkerProbe
 from sglang_kevlar.server.failover import MakeHooks
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin, StartupWatch
@@ -79,9 +79,8 @@ class RouterPlugin(ServerPlugin):
         self._relay = Relay(
             self._plan.kevlar, failover, workers, failover.events, failover.outputs.stalls, frontend.metrics
         )
-        if self._plan.kevlar.audit_workers:
-            integrity = self._integrity
-            compare_workers(integrity.service, failover, self._plan.kevlar, frontend.manager, integrity.name_requests)
+        integrity = self._integrity
+        follow_audits(integrity.service, failover, self._plan.kevlar, frontend.manager, integrity.name_requests)
 
     def add_routes(self, app: FastAPI) -> None:
         plan, manager, workers = self._plan, self._manager, self._workers

@@ -120,6 +120,14 @@ class AdminMixin(frontend_api.TokenizerManager):
         for plugin in self.plugins:
             await plugin.suspend_lending(recalls)
 
+    async def serve_as_peer(self, sibling: str) -> bool:
+        if self.others is None or self.others.is_first:
+            return any(plugin.serve_as_peer(sibling) for plugin in self.plugins)
+        try:
+            return bool(await self.others.ask_first("serve_as_peer", sibling))
+        except HTTPException:  # the first frontend is restarting
+            return False
+
     async def discard_replicated_kv(self, _: None = None) -> None:
         if self.others is not None and not self.others.is_first:
             with contextlib.suppress(HTTPException):  # the discard has failed for the same reason

@@ -229,6 +229,13 @@ class ServerPlugin:
     async def suspend_lending(self, recalls: bool) -> None:
         """The first frontend runs a control request, which must not reach the requests of other servers."""
 
+    def serve_as_peer(self, sibling: str) -> bool:
+        """In the first frontend: a sibling keeps failing its audits, and calls this for as long as it needs a peer.
+
+        Returns whether this server has passed an audit since the first call, and is the peer of no other sibling.
+        """
+        return False
+
     def discard_replicated_kv(self) -> None:
         """In the first frontend: any frontend has found corrupt KV, and has discarded it on this server."""
 

@@ -49,6 +49,8 @@ FULL_BACKOFF_S = 1.0
 MAX_RETURNS, MAX_LOST_LENDERS = 12, 2
 #: Clients choose their requests' ids, and a `BorrowerNeed` is sent often. A loan with a longer id is not listed.
 MAX_LISTED_ID_CHARS = 512
+#: how long `Borrowing.ask_for_peer` lasts
+PEER_REQUEST_S = 5.0
 
 
 class Borrower(Borrowing, RequestHooks):
@@ -99,6 +101,7 @@ class Borrower(Borrowing, RequestHooks):
         #: the replicas that have returned a request because they lack its adapter
         self._lacking_adapter: WeakKeyDictionary[InFlight, frozenset[Channel | None]] = WeakKeyDictionary()
         self._has_waiting_streams = False
+        self._needs_peer_until = -math.inf
         #: The streams that are yet to leave a stalled own replica, with their KV. Found at most once in each poll.
         self._stalled_streams: dict[InFlight, int] | None = None
         #: of each sibling that has stalled
@@ -253,6 +256,19 @@ class Borrower(Borrowing, RequestHooks):
     def may_give_second_opinion(self, request: InFlight) -> bool:
         has_lender = any(not sibling.offer.is_stalled for sibling in self._usable())
         return has_lender and not self._refusal() and not self.is_unlendable(request)
+
+    def ask_for_peer(self) -> bool:
+        self._needs_peer_until = clock.monotonic() + PEER_REQUEST_S
+        peers = self._asked_as_peers()
+        return any(sibling.offer.is_peer and not sibling.offer.is_stalled for sibling in peers)
+
+    def _asked_as_peers(self) -> list[Sibling]:
+        """All siblings are asked until one agrees. The rest are then free for other servers."""
+        if clock.monotonic() >= self._needs_peer_until or self._refusal():
+            return []
+        usable = list(self._usable())
+        agreeing = [each for each in usable if each.need.needs_peer and each.offer.is_peer]
+        return [each for each in agreeing if not each.offer.is_stalled][:1] or usable
 
     def kv_holder(self, own: Channel) -> Channel | None:
         return self._kv_holder(own)
@@ -428,9 +444,12 @@ class Borrower(Borrowing, RequestHooks):
 
     def _send_need(self) -> None:
         is_borrowing = self._groups.is_borrowing()
+        peers = self._asked_as_peers()
         for sibling in self._source.table.groups.values():
             returnable = frozenset(() if is_borrowing else self._returnable_wire_rids(sibling))
-            need = BorrowerNeed(is_borrowing, self._has_waiting_streams, self._batch_limit.requests, returnable)
+            need = BorrowerNeed(
+                is_borrowing, self._has_waiting_streams, self._batch_limit.requests, returnable, sibling in peers
+            )
             if sibling.link is not None and sibling.is_connected and sibling.need != need:
                 sibling.need = need
                 sibling.link.send(need)

@@ -10,7 +10,7 @@ import asyncio
 import math
 import secrets
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -47,6 +47,8 @@ BACKLOG_S = 0.5
 #: Loans are returned when an own request has been queued for this long, even if their borrowers have no replica.
 RETURN_LOANS_AFTER_S = 2.0
 MAX_REASON_CHARS = 1000
+#: how often the audits are asked whether this server is the peer of a borrower that needs one
+PEER_INTERVAL_S = 0.5
 
 
 @dataclass(eq=False)
@@ -72,6 +74,9 @@ class Client:
     offer: Offer | None = None
     reason: str = ""
     offer_due_at: float = 0.0
+    #: `Offer.is_peer`, and when the audits are next asked for it (monotonic time)
+    is_peer: bool = False
+    peer_due_at: float = 0.0
 
 
 @dataclass(eq=False)
@@ -100,6 +105,8 @@ class Lender(RequestHooks):
         stores_of: Callable[[Channel], tuple[str, dict[str, str], list[str]]],
         refusal: Callable[[], str],
         server: str = "",
+        serve_as_peer: Callable[[str], Awaitable[bool]] | None = None,
+        lends_marked: bool = False,
     ) -> None:
         """
         Args:
@@ -108,6 +115,8 @@ class Lender(RequestHooks):
             stores_of: returns `Replica.kv_format`, `Replica.kv_settings` and `Replica.stores` of an own group.
             refusal: returns why this server lends nothing now, or an empty string.
             server: `Replica.server`.
+            serve_as_peer: see `ServerPlugin.serve_as_peer`.
+            lends_marked: whether a replica is lent although audits suggest that it is corrupt.
         """
         self._groups = failover.groups
         self._failover = failover
@@ -116,6 +125,8 @@ class Lender(RequestHooks):
         self._stores_of = stores_of
         self._refusal = refusal
         self._server = server
+        self._serve_as_peer = serve_as_peer
+        self._lends_marked = lends_marked
         #: A request may crash a frontend too. But if there are several, a borrower's next link may reach any of them.
         self._frontend_id = "" if failover.journal.mark else secrets.token_hex(8)
         self.clients: list[Client] = []
@@ -148,6 +159,7 @@ class Lender(RequestHooks):
                 self.end(request)
         else:
             client.need = message
+            client.is_peer &= message.needs_peer
             client.offer_due_at = 0.0
             self._review(client)
 
@@ -220,6 +232,7 @@ class Lender(RequestHooks):
             is_detokenizer_stalled=Symptom.DETOKENIZER_STALLED in replica.watch.symptoms,
             quiet_s=replica.watch.quiet.reported_s(clock.monotonic()),
             takes_kv=replica.features_off.isdisjoint(("kv-replication", "kv-promotion")),
+            is_peer=client.is_peer,
         )
 
     # ---- own requests come first -----------------------------------------------------------------------------------
@@ -287,6 +300,8 @@ class Lender(RequestHooks):
         limit = self._dispatcher.detector.limits.by_group.get(replica.group)
         if replica.is_cordoned:
             return "its replica is drained"
+        if "corruption" in replica.known.marks and not self._lends_marked:
+            return "its replica has failed an audit"
         if not replica.serves:
             return "its replica does not serve"
         if replica.weights != AT_START:
@@ -333,6 +348,9 @@ class Lender(RequestHooks):
         if client.replica is not None or client.reason != withdrawal.reason:
             client.replica = None
             client.reason = withdrawal.reason
+            client.is_peer = False
+            for request in client.requests.values():
+                self._send_marks(request)
             client.link.send(withdrawal)
             self._end_all(client)
 
@@ -363,11 +381,15 @@ class Lender(RequestHooks):
             return None
         if request in self._returning:
             asyncio.get_running_loop().call_soon(self._return_loan, request)  # the output may end it
+        self._send_marks(request)
+        return loan
+
+    def _send_marks(self, request: InFlight) -> None:
+        loan = self._loans[request]
         marks = request.entry.marks
         if marks != loan.marks:
             loan.marks = dict(marks)
             loan.client.link.send(Marks(loan.rid, {kind: why[:MAX_REASON_CHARS] for kind, why in marks.items()}))
-        return loan
 
     def hand_back(self, request: InFlight, refusal: str = "") -> None:
         """See `Return`."""
@@ -443,6 +465,20 @@ class Lender(RequestHooks):
         for channel in self._groups.channels.values() if self._loans else ():
             self._return_loans_on(channel)
         self.review()
+        for client in self.clients:
+            if _needs_peer(client) and now >= client.peer_due_at:
+                client.peer_due_at = math.inf
+                self._failover.spawn(self._renew_peer(client))
+
+    async def _renew_peer(self, client: Client) -> None:
+        is_peer = self._serve_as_peer is not None and await self._serve_as_peer(client.name)
+        client.is_peer = is_peer and _needs_peer(client)
+        client.peer_due_at = clock.monotonic() + PEER_INTERVAL_S
+        client.offer_due_at = 0.0
+
+
+def _needs_peer(client: Client) -> bool:
+    return client.need.needs_peer and client.replica is not None
 
 
 def _makes_no_progress(replica: GroupLifecycle) -> bool:

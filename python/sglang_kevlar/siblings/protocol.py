@@ -15,7 +15,8 @@ from sglang_kevlar.config.configuration import MAX_RANKS, Configuration, Short, 
 from sglang_kevlar.pod_protocol.sibling_report import ServerId
 from sglang_kevlar.siblings.locations import Location
 
-#: Raise it with the first change to a message, or to what it carries, after a release.
+#: Raise it with the first change to a message, or to what it carries, after a release. A new field that has a default,
+#: and that the other side may ignore, is no such change.
 SIBLING_VERSION = 3
 #: on the clients' port
 PATH = "/sibling"
@@ -93,6 +94,8 @@ class BorrowerNeed(msgspec.Struct, frozen=True, tag="need"):
     max_requests: int = 0
     #: the requests on this lender that the borrower's own replica would take now
     returnable: frozenset[WireId] = msgspec.field(default=frozenset(), name="may_go_home")
+    #: whether the borrower's replica keeps failing its audits, and leaves service only beside a peer that passes
+    needs_peer: bool = False
 
 
 class Request(msgspec.Struct, frozen=True, tag="request"):
@@ -156,6 +159,8 @@ class Offer(msgspec.Struct, frozen=True, tag="offer"):
     quiet_s: Count = 0
     #: whether the replica's stores take KV
     takes_kv: bool = False
+    #: whether the replica has passed an audit since `BorrowerNeed.needs_peer`, and is the peer of no other borrower
+    is_peer: bool = False
 
 
 class LenderFailure(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""A server's side of the `SiblingReport`: which holder and requests it names, and how it gets into ``/v1/loads``."""
+"""A server's side of the `SiblingReport`: which holder and requests it names."""
 
 from __future__ import annotations
 
@@ -6,16 +6,11 @@ import hashlib
 from collections.abc import Callable
 from typing import Any
 
-import msgspec
-from starlette.datastructures import MutableHeaders
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
-
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.pod_protocol.request_report import RequestReport, RouterAttempt
-from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, REPORT_HEADER, SiblingReport
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.siblings.source import SiblingGroups
 
@@ -100,33 +95,3 @@ class ReportedHolder(RequestHooks):
         if await self._failover.groups.send_backlog(MAX_CATCH_UP_S):
             self.server = self._receiver() or self.server
         self._is_catching_up = False
-
-
-class ReportInLoads:
-    """An ASGI middleware. It changes only a successful reply, so the route's check of the API key applies."""
-
-    def __init__(self, app: ASGIApp, report: Callable[[], SiblingReport]) -> None:
-        self._app = app
-        self._report = report
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        is_asked = scope.get("path", "").endswith("/v1/loads") and REPORT_HEADER in dict(scope["headers"])
-        if not is_asked:
-            return await self._app(scope, receive, send)
-        start: Message = {}
-        body = bytearray()
-
-        async def send_with_report(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                start.update(message)
-                return
-            body.extend(message.get("body", b""))
-            if message.get("more_body"):
-                return
-            if start["status"] == 200 and body.startswith(b'{"'):
-                body[:1] = msgspec.json.encode({REPORT_FIELD: self._report()})[:-1] + b","
-                MutableHeaders(scope=start)["content-length"] = str(len(body))
-            await send(start)
-            await send({**message, "body": bytes(body)})
-
-        return await self._app(scope, receive, send_with_report)

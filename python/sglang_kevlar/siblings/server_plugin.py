@@ -27,9 +27,10 @@ from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.http_common.service import Service
 from sglang_kevlar.pod_protocol import handover
-from sglang_kevlar.pod_protocol.sibling_report import SiblingReport
+from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, SiblingReport
 from sglang_kevlar.server import middleware
 from sglang_kevlar.server.control_requests import is_under_load
+from sglang_kevlar.server.loads_reports import ReportInLoads
 from sglang_kevlar.server.plugin import Frontend, ServerPlugin
 from sglang_kevlar.siblings.adapter_ids import identify_loaded_adapters
 from sglang_kevlar.siblings.borrower import Borrower
@@ -46,7 +47,6 @@ from sglang_kevlar.siblings.protocol import DiscardKv, KeyKind
 from sglang_kevlar.siblings.route import LendingRoute, Links
 from sglang_kevlar.siblings.router_report import (
     ReportedHolder,
-    ReportInLoads,
     has_failed_elsewhere,
     request_reports,
     server_id,
@@ -105,7 +105,15 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         if frontend.manager.enable_lora and contract.holds("adapter-copies"):
             identify_loaded_adapters(frontend.manager)
         requests = LentRequests(frontend.manager, failover)
-        self._lender = Lender(failover, requests.open, self._kv.stores_of, self._why_not_lend, self._server)
+        self._lender = Lender(
+            failover,
+            requests.open,
+            self._kv.stores_of,
+            self._why_not_lend,
+            self._server,
+            frontend.manager.serve_as_peer,
+            lends_marked=self._plan.kevlar.on_corruption == "report",
+        )
         self._borrower = Borrower(
             failover, source, self._why_not_borrow, self._kv.holder_for, self._on_approximate, has_failed_elsewhere
         )
@@ -124,7 +132,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         app.add_api_route(handover.PATH, hand_over, methods=["GET"], include_in_schema=False)
 
     def wrap_app(self, app: FastAPI) -> None:
-        middleware.add_outermost(app, ReportInLoads, self._report)
+        middleware.add_outermost(app, ReportInLoads, REPORT_FIELD, self._report)
         middleware.add_outermost(app, LendingRoute, self._links)
 
     def services(self) -> Sequence[Service]:

@@ -14,6 +14,7 @@ from sglang_kevlar.core.feature_switches import Switch
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.recovery import RESET
 from sglang_kevlar.core.resume_state import MIGRATED_SUFFIX, ResumeState
+from sglang_kevlar.pod_protocol.corruption_report import CorruptionReport
 
 #: A scheduler queues these requests and runs them in forward passes; it handles all other messages at once. A frontend
 #: sends the requests of a batch one by one.
@@ -102,6 +103,12 @@ class SwitchFeaturesReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
     """Frontend to group: set these switches, by feature. There is no reply."""
 
     switches: dict[str, Switch]
+
+
+class ReportCorruptionReq(BaseReq, kw_only=True):  # type: ignore[call-arg, misc]
+    """Primary frontend to the gateway of a remote group: tell all frontends this. There is no reply."""
+
+    report: CorruptionReport | None
 
 
 def register_wire_types(*feature_types: type) -> None:

@@ -60,7 +60,8 @@ class Controllers(AdminMixin):
         switches.attach(SimpleNamespace(failover=failover, manager=config))
         self.board, self._traffic = switches._board, Traffic(failover, False)
         failover.hooks += [self.saved_drains, self._traffic, ScriptedProbes(world)]
-        self.report, memory = IntegrityReport(NoMetrics()), AuditMemory(paths.audits, len(world.known))
+        self.report = IntegrityReport(NoMetrics())
+        self.memory = memory = AuditMemory(paths.audits, len(world.known))
         repairs = Repairs(failover, self, self.report, self._name_requests, memory, world.why_restart_harms)
         self.auditor = Auditor(failover, self.report, repairs, FLOAT32_FLOOR, array("q", range(40)), memory)
         failover.spawn(self.auditor.run())

@@ -23,6 +23,8 @@ from kevlar_testing.sim.controllers_replica import Poison
 from kevlar_testing.sim.controllers_world import HANG_TIMEOUT_S
 from kevlar_testing.sim.siblings_fleet import Fleet, play_fleet
 from kevlar_testing.sim.siblings_pod import Pod
+from sglang_kevlar.integrity.shared_findings import report_to_routers
+from sglang_kevlar.pod_protocol.corruption_report import CORRUPTION_FIELD
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD
 from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
 from sglang_kevlar.router.workers.http import ServerConnection, WorkerHttp
@@ -104,7 +106,8 @@ class _Connection:
         elif path in ("/ready", "/health_generate"):
             self._reply({}, 200 if pod.is_ready else 503)
         elif path == "/v1/loads":
-            self._reply({"loads": [_load_of(pod)], REPORT_FIELD: pod.siblings._report()})
+            corruption = report_to_routers(pod.known, pod.controllers.memory.load_reports())
+            self._reply({"loads": [_load_of(pod)], REPORT_FIELD: pod.siblings._report(), CORRUPTION_FIELD: corruption})
         elif path in ("/server_info", "/model_info", "/openapi.json"):
             self._reply(INFO | {"paths": {"/kevlar/status": {}}})
         else:

@@ -120,6 +120,8 @@ class Fleet:
         self.start_s = 0.0
         #: whether a poison request ends all processes of a pod at once, as the OOM killer does under cgroup v2
         self.containers_die_whole = False
+        #: --on-corruption of all pods
+        self.on_corruption = "repair"
         self.network = Network(self)
         #: all that there have been
         self.pods: list[Pod] = []
@@ -161,7 +163,12 @@ class Fleet:
         """It gets the lowest free address, which may have been another pod's."""
         addresses = (f"10.0.{self.seed % 256}.{number}:30000" for number in range(len(self.pods) + 1))
         address = next(address for address in addresses if self.at(address) is None)
-        args = KevlarArgs(worker_groups=1, hang_timeout=HANG_TIMEOUT_S, hold_timeout=HOLD_FACTOR * self.restart_s)
+        args = KevlarArgs(
+            worker_groups=1,
+            hang_timeout=HANG_TIMEOUT_S,
+            hold_timeout=HOLD_FACTOR * self.restart_s,
+            on_corruption=self.on_corruption,
+        )
         pod = self._by_address[address] = Pod(self, args, address, flags, is_broken)
         self.pods.append(pod)
         return pod

@@ -98,6 +98,7 @@ class Pod(ControllersWorld):
         #: by the id of each of their copies that has not ended
         self._responses: dict[str, Response] = {}
         self.manager = _manager()
+        self.manager.serve_as_peer = self._serve_as_peer
         control = SimpleNamespace(paused=False, is_idle=lambda: True)
         self.frontend = SimpleNamespace(failover=self.actor, manager=self.manager, control=control)
         self._fleet_plugin = FleetPlugin(args)
@@ -115,6 +116,9 @@ class Pod(ControllersWorld):
         outcome = await self.serve(self.fleet.new_request(tokens=8, prompt_tokens=8), is_warm_up=True)
         if outcome.failure is None:
             self.manager.server_status = ServerStatus.Up
+
+    async def _serve_as_peer(self, sibling: str) -> bool:
+        return self.controllers.auditor.serve_as_peer(sibling)
 
     # ---- what the platform sees
 

@@ -37,6 +37,7 @@ async def calm(fleet: Fleet, size: int) -> None:
     dialled = fleet.coverage["dialled"]
     await fleet.arrive(0.9, CALM_S + FAULTS_S)
     assert fleet.coverage["dialled"] == dialled, "links change while nothing fails"
+    assert all(pod.known[0].epoch == 1 and not pod.known[0].drains for pod in fleet.pods), "a pod leaves service"
 
 
 async def crashes(fleet: Fleet, size: int, load: float = 0.6, prompts: tuple[int, ...] = (32, 128, 320)) -> None:

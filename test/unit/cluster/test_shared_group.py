@@ -31,7 +31,8 @@ from sglang_kevlar.core.membership import GroupChanged, GroupLost, GroupReady, G
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.weights_name import PRELOADED
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
-from sglang_kevlar.worker.messages import QueueReportOutput, StartedReqOutput
+from sglang_kevlar.pod_protocol.corruption_report import CorruptionReport
+from sglang_kevlar.worker.messages import QueueReportOutput, ReportCorruptionReq, StartedReqOutput
 
 # isort: split
 from sglang.srt.managers.io_struct import (
@@ -187,6 +188,21 @@ async def arrived(frontend: Frontend) -> Any:
     async with asyncio.timeout(10):
         await frontend.channel.arrival()
     return frontend.channel.take()
+
+
+def test_the_group_carries_the_primarys_finding_of_corruption_across_its_restart(play) -> None:
+    async def script(w: World) -> None:
+        report, known = CorruptionReport(keeps_failing=True, difference=8.0), w.second.channel.lifecycle.known
+        w.first.channel.send(ReportCorruptionReq(report=report))
+        await w.until(lambda: known.corruption == report, "the second frontend learns of the finding")
+        w.group.become("ready", 2)
+        await w.until(lambda: all(len(each.of(GroupReady)) == 2 for each in (w.first, w.second)), "the restart")
+        assert known.corruption == report
+        w.first.channel.send(ReportCorruptionReq(report=None))
+        await w.until(lambda: known.corruption is None, "the second frontend learns of its end")
+        assert not w.group.received
+
+    play(script)
 
 
 def test_each_frontend_gets_only_the_outputs_of_its_requests(play) -> None:

@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
+from kevlar_testing.fakes.frontend_fakes import FakeChannel
 from kevlar_testing.sim.controllers_world import ControllersWorld, play_controllers
 
 # isort: split
@@ -19,6 +20,8 @@ from sglang_kevlar.integrity.repair import Repairs
 from sglang_kevlar.integrity.standing import DAY_S, FAILURES_TO_LEAVE, PASSES_TO_RETURN, Standing, may_restart
 from sglang_kevlar.integrity.traffic import Traffic
 from sglang_kevlar.integrity.wrong_answers import PEER_GRACE_S, WrongAnswer
+from sglang_kevlar.pod_protocol.corruption_report import CorruptionReport
+from sglang_kevlar.worker.messages import ReportCorruptionReq
 
 CORRUPT = Verdict(0.5, 0.15, True)
 #: long enough for a restart, and for the audits that follow it
@@ -207,3 +210,76 @@ def test_a_finding_rules_out_the_reset_of_a_group_that_could_have_one(off, is_to
         assert [call.args[1].switches for call in send.call_args_list] == [{"reset": DISTRUSTED}] * is_told
 
     play_controllers(script, 1, on_corruption="report")
+
+
+# ---- a replica that several frontends use
+
+KEEPS_FAILING = CorruptionReport(keeps_failing=True, difference=8.0, threshold=0.15)
+
+
+def set_primary(w: ControllersWorld, is_primary: bool) -> None:
+    for channel in w.actor.groups.channels.values():
+        channel.assigns_shadow = lambda: is_primary
+
+
+@pytest.mark.parametrize(
+    ("reports", "out"),
+    [([CorruptionReport()], []), ([KEEPS_FAILING], [0]), ([KEEPS_FAILING] * 3, [0]), ([KEEPS_FAILING] * 4, [])],
+    ids=["one failed audit", "one keeps failing", "most do", "all do"],
+)
+def test_a_frontend_follows_the_findings_of_the_primary(reports, out):
+    async def script(w: ControllersWorld) -> None:
+        set_primary(w, False)
+        for known, report in zip(w.known, reports, strict=False):
+            known.corruption = report
+        await asyncio.sleep(REPAIR_S)
+        assert (marked(w), w.out_of_service()) == ([*range(len(reports))], out)
+        assert not any(w.audit_restarts), "that is up to the primary"
+        for known in w.known:
+            known.corruption = None
+        await asyncio.sleep(2)
+        assert not marked(w) and w.all_serve()
+
+    play_controllers(script, groups=4)
+
+
+def test_a_frontend_that_becomes_the_primary_inherits_the_finding_and_repairs_the_group():
+    async def script(w: ControllersWorld) -> None:
+        set_primary(w, False)
+        w.corrupt_for[0] = 1
+        w.known[0].corruption = KEEPS_FAILING
+        await asyncio.sleep(2)
+        set_primary(w, True)
+        await w.until(lambda: w.audit_restarts[0], "the restart", REPAIR_S)
+        assert w.out_of_service() == [0] and marked(w) == [0], "its wrong answer has not become the known one"
+
+    play_controllers(script, groups=2)
+
+
+def test_the_primary_tells_a_remote_group_of_each_change_of_its_finding():
+    async def script(w: ControllersWorld) -> None:
+        told: list[bool | None] = []
+
+        def as_gateway(channel: FakeChannel, message: object) -> None:
+            if isinstance(message, ReportCorruptionReq):
+                told.append(message.report and message.report.keeps_failing)
+                channel.lifecycle.known.corruption = message.report
+            else:
+                w.replicas[channel.group].receive(message)
+
+        w.sent = as_gateway
+        await corrupt_first_group(w, starts=1)
+        assert told == [True, None] and w.all_serve()
+
+    with patch.object(FakeChannel, "remote", True):
+        play_controllers(script, groups=2)
+
+
+def test_a_drain_for_a_report_ends_if_the_report_has_ended_while_no_frontend_ran():
+    async def script(w: ControllersWorld) -> None:
+        await w.controllers.drain_group(0, 0.0, "audit")
+        await asyncio.sleep(2)
+        assert w.all_serve()
+
+    with patch.object(FakeChannel, "assigns_shadow", lambda _: False):
+        play_controllers(script, groups=2)

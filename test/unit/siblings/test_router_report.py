@@ -15,7 +15,8 @@ from kevlar_testing.fakes.relay_world import eventually, respond_json, router, w
 from sglang_kevlar.ctl.tables import format_groups
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_HEADER, SiblingReport
 from sglang_kevlar.router.workers import monitor
-from sglang_kevlar.siblings.router_report import MAX_CATCH_UP_S, ReportedHolder, ReportInLoads
+from sglang_kevlar.server.loads_reports import ReportInLoads
+from sglang_kevlar.siblings.router_report import MAX_CATCH_UP_S, ReportedHolder
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
@@ -32,7 +33,7 @@ REPORT = SiblingReport("a", holder="b", promotion_token_s=1e-6, host="node-7", p
     ],
 )
 async def test_only_a_caller_that_asks_and_may_read_the_loads_gets_the_report(path, is_asked, status, has_report):
-    app = ReportInLoads(JSONResponse({"loads": []}, status), lambda: REPORT)
+    app = ReportInLoads(JSONResponse({"loads": []}, status), "sibling", lambda: REPORT)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://pod") as client:
         reply = await client.get(path, headers={REPORT_HEADER: b"1"} if is_asked else {})
     assert reply.json() == {"loads": []} | ({"sibling": msgspec.to_builtins(REPORT)} if has_report else {})

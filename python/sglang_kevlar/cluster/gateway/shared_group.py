@@ -41,7 +41,8 @@ from sglang_kevlar.core.init_info import InitInfo
 from sglang_kevlar.core.weights_name import PRELOADED
 from sglang_kevlar.kv.messages import CopiedKvOutput, CopyKvEarlyReq, ShadowPlanReq, TransferKvReq
 from sglang_kevlar.observability.rare_log import RareLog
-from sglang_kevlar.worker.messages import QueueReportOutput, StartedReqOutput, SwitchFeaturesReq
+from sglang_kevlar.pod_protocol.corruption_report import CorruptionReport
+from sglang_kevlar.worker.messages import QueueReportOutput, ReportCorruptionReq, StartedReqOutput, SwitchFeaturesReq
 
 logger = logging.getLogger(__name__)
 
@@ -77,6 +78,8 @@ class SharedGroup:
         self._leaving = False
         #: reasons why the group may exit soon, in addition to the suspicions about its processes
         self._doubts: list[Suspicion] = []
+        #: `GroupState.corruption`
+        self._corruption: CorruptionReport | None = None
         #: name of the frontend whose changes are in effect; None if there are none
         self._changed_by: str | None = None
         #: number of the frontend that last sent a request that only the primary may send; it gets the reply
@@ -180,7 +183,7 @@ class SharedGroup:
             self._state(number, state, now)
 
     def _state(self, number: int, state: GroupState, now: float) -> None:
-        state = msgspec.structs.replace(state, primary=number == self._primary(number))
+        state = msgspec.structs.replace(state, primary=number == self._primary(number), corruption=self._corruption)
         is_changed_by_other = self._changed_by not in (None, self._joined.get(number))
         # The primary either confirms the updates with which the group has started, or restarts the group.
         awaits_primary = self._changed_by is None and not state.primary and _starts_with_changes(state)
@@ -276,6 +279,9 @@ class SharedGroup:
         elif wire.reads(message):
             self._awaiting_reply[wire.READS[type(message)]].extend([number] * self._dp_size)
             self.group.send(message)
+        elif number == self._primary() and isinstance(message, ReportCorruptionReq):
+            self._corruption = message.report
+            self._on_change()
         elif number == self._primary():
             if isinstance(message, wire.CHANGES):
                 self._changed_by = self._joined[number]

@@ -136,6 +136,7 @@ class JoinedGroups(GroupTable[JoinedGroup]):
             self._ids[g.name] = (g.id, g.epoch)
         was_primary = g.is_primary()
         g.state, g.role = state, state.role
+        g.corruption = state.corruption
         events += self._on_phase(g, state.phase, state.cause, state.kind, now, state.failure)
         if g.lifecycle.state == "starting":
             g.lifecycle.cause = state.cause

@@ -1,8 +1,11 @@
-"""Asks external workers for the known answer (--audit-workers). `integrity.comparison` judges the answers."""
+"""Follows what our own servers report of their audits, and asks all workers for the known answer (--audit-workers).
+
+`integrity.comparison` judges the answers.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -11,15 +14,17 @@ from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.integrity.comparison import REQUEST, ExternalAnswer, WorkerComparison, scores_in
 from sglang_kevlar.integrity.probe import InconclusiveError
 from sglang_kevlar.integrity.service import IntegrityService
+from sglang_kevlar.integrity.shared_findings import SharedFindings
 from sglang_kevlar.integrity.wrong_answers import Drains, NameRequests, WrongAnswers
 from sglang_kevlar.router.workers.http import message_of
+from sglang_kevlar.router.workers.table import ExternalWorker
 from sglang_kevlar.router.workers.worker_channel import CONTROL_TIMEOUT_S, WorkerChannel
 
 #: Workers that differ in one of these settings compute different logprobs.
 _NUMERICS = ("model_path", "quantization", "dtype", "kv_cache_dtype", "kv_cache_dtype_skip_layers")
 
 
-def compare_workers(
+def follow_audits(
     service: IntegrityService, failover: Failover[Any], args: KevlarArgs, drains: Drains, name_requests: NameRequests
 ) -> None:
     """See `WrongAnswers` for the parameters."""
@@ -33,7 +38,13 @@ def compare_workers(
         }
 
     wrong = WrongAnswers(failover, args, service.report, drains, name_requests, remedies=None)
-    service.audits.append(WorkerComparison(workers, service.report, wrong))
+    failover.hooks.append(SharedFindings(failover, wrong, partial(_external_workers, failover)))
+    if args.audit_workers:
+        service.audits.append(WorkerComparison(workers, service.report, wrong))
+
+
+def _external_workers(failover: Failover[Any]) -> Iterator[ExternalWorker]:
+    return (known for known in failover.worker_groups.all_known() if isinstance(known, ExternalWorker))
 
 
 async def _ask(channel: WorkerChannel) -> ExternalAnswer:

@@ -30,6 +30,7 @@ from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.step_times import hardware_name
+from sglang_kevlar.pod_protocol.corruption_report import CORRUPTION_FIELD, CorruptionReport
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, REPORT_HEADER, SiblingReport
 from sglang_kevlar.router.workers import health, own_trouble
 from sglang_kevlar.router.workers.adapters import add_listed_adapters
@@ -495,6 +496,7 @@ class WorkerMonitor:
                 _, content = await channel.http.ask(_LOADS_PATH, seconds=POLL_TIMEOUT_S, headers=asks)
                 channel.set_loads(content["loads"])
                 self._note_sibling_report(lifecycle, content.get(REPORT_FIELD))
+                self._worker.corruption = msgspec.convert(content.get(CORRUPTION_FIELD), CorruptionReport | None)
                 device = content.get("accelerator") or self.http.host.name
                 lifecycle.hardware = lifecycle.hardware or hardware_name(device, channel.server.info)
             except (OSError, LookupError, TypeError, msgspec.ValidationError):

@@ -67,6 +67,7 @@ CALLS: dict[str, Signature] = {
     "have_all_catch_up": Signature("frontends", tuple[()], InUse),
     "discard_kv": Signature("manager", tuple[None], str | None),
     "discard_replicated_kv": Signature("manager", tuple[None]),
+    "serve_as_peer": Signature("manager", tuple[str], bool),
     "begin_weight_update": Signature("manager", tuple[BeginWeightUpdateReqInput], _Outcome),
     "end_weight_update": Signature("manager", tuple[EndWeightUpdateReqInput], _Outcome),
     "init_weights_update_group": Signature("manager", tuple[InitWeightsUpdateGroupReqInput], _Outcome),

@@ -27,7 +27,7 @@ from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.service import Relay
 from sglang_kevlar.router.relay.standalone.client_metrics import ClientMetrics
 from sglang_kevlar.router.workers.discovery.failover_registry import FailoverWorkerRegistry
-from sglang_kevlar.router.workers.known_answers import compare_workers
+from sglang_kevlar.router.workers.known_answers import follow_audits
 from sglang_kevlar.router.workers.source import ExternalWorkers
 from sglang_kevlar.router.workers.table import addresses_from_flags
 from sglang_kevlar.router.workers.worker_channel import WorkerChannel
@@ -77,8 +77,7 @@ class StandaloneRouter:
         self._admin = GroupAdmin(failover, events, stalls.record)
         self._history = History(stalls.latency, groups.states)
         self.integrity = IntegrityService(metrics)
-        if args.audit_workers:
-            compare_workers(self.integrity, failover, args, self, self._mark_requests)
+        follow_audits(self.integrity, failover, args, self, self._mark_requests)
         self.is_draining = False
 
     def _on_membership(self, event: Event) -> None:
