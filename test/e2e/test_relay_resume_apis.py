@@ -155,6 +155,8 @@ def test_delivered_text_resumes_as_a_chat_completion_and_is_marked_approximate(
     received = normalized(client.received)
     marks = [event.pop("kevlar") for event in received if "kevlar" in event]
     assert marks == [{"approximate": client.approximate[-1]}]
+    if path == "/v1/responses":
+        assert [received[-1]["response"].pop("kevlar")] == marks
     assert received == normalized(b"".join(worker.record(path, request)))
     read_with_sdk(path, client.received)
 

@@ -4,7 +4,8 @@ They are the object ``kevlar``, which clients that do not know it ignore:
 
 * inside each ``meta_info``, on the native routes;
 * at the top level of any other whole response, or of each element if it is a list;
-* at the top level of the events that end any other stream.
+* at the top level of the events that end any other stream;
+* and inside those objects of a stream from which the SDKs' helpers build their final result.
 
 Callers come here only for a request that has marks.
 """
@@ -32,7 +33,7 @@ _MARKED_EVENT = re.compile(
     rb'"meta_info": ?\{'  # native
     rb'|"finish_reason": ?"|"choices": ?\[\]'  # chat and completions: the end of a choice, and the usage
     rb'|"type": ?"response\.(?:completed|incomplete)"'  # Responses
-    rb'|"stop_reason": ?"'  # Anthropic
+    rb'|"stop_reason": ?"|"type": ?"message_start"'  # Anthropic
     rb"|" + _OLLAMA_END.pattern
 )
 #: the JSON of an event, which has no raw line break
@@ -78,7 +79,7 @@ def in_events(events: bytes, marks: Mapping[str, str], skips_native: bool = Fals
         if not _MARKED_EVENT.search(found[2]):
             return found[0]
         try:
-            return (found[1] or b"") + _in_object(found[2], marks, skips_native)
+            return (found[1] or b"") + _in_object(found[2], marks, skips_native, is_event=True)
         except msgspec.DecodeError:  # a worker may send anything
             return found[0]
 
@@ -97,7 +98,7 @@ def in_body(body: bytes, marks: Mapping[str, str], skips_native: bool = False) -
         return msgspec.json.encode({FIELD: marks})[:-1] + b"," + body[1:]
 
 
-def _in_object(data: bytes, marks: Mapping[str, str], skips_native: bool) -> bytes:
+def _in_object(data: bytes, marks: Mapping[str, str], skips_native: bool, is_event: bool = False) -> bytes:
     if "truncated" in marks and not (ends_by_length(data) or _OLLAMA_END.search(data)):
         marks = {kind: why for kind, why in marks.items() if kind != "truncated"}  # it is about another choice
     document = _fields(data)
@@ -105,9 +106,24 @@ def _in_object(data: bytes, marks: Mapping[str, str], skips_native: bool) -> byt
     if not marks or (is_native and skips_native):
         return data
     if is_native:
-        document["meta_info"] = msgspec.Raw(_encode_with(_fields(document["meta_info"]), marks))
-        return msgspec.json.encode(document)
-    return _encode_with(document, marks)
+        return msgspec.json.encode(_with_marked_member(document, "meta_info", marks))
+    return _encode_with(_for_sdk_helpers(document, marks) if is_event else document, marks)
+
+
+def _for_sdk_helpers(event: dict[str, msgspec.Raw], marks: Mapping[str, str]) -> dict[str, msgspec.Raw]:
+    """Mark what a stream helper keeps of an event. Anthropic's keeps no further field after ``message_start``."""
+    if "choices" in event:
+        choices = [_with_marked_member(_fields(choice), "delta", marks) for choice in _elements(event["choices"])]
+        return event | {"choices": msgspec.Raw(msgspec.json.encode(choices))}
+    if "type" not in event:  # Ollama's has a ``response`` or a ``message`` too
+        return event
+    return _with_marked_member(event, "response" if "response" in event else "message", marks)
+
+
+def _with_marked_member(fields: dict[str, msgspec.Raw], name: str, marks: Mapping[str, str]) -> dict[str, msgspec.Raw]:
+    if name not in fields:
+        return fields
+    return fields | {name: msgspec.Raw(_encode_with(_fields(fields[name]), marks))}
 
 
 def _encode_with(fields: dict[str, msgspec.Raw], marks: Mapping[str, str]) -> bytes:

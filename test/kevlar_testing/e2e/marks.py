@@ -46,8 +46,15 @@ def _of_sdks(url: str) -> Iterator[tuple[str, dict[str, Any]]]:
         for name, (create, fields) in calls.items():
             yield name, getattr(create(model=model, **fields), "kevlar", {})
             events = create(model=model, stream=True, **fields)
-            [marks] = [event.kevlar for event in events if hasattr(event, "kevlar")] or [{}]
+            *_, marks = {}, *(event.kevlar for event in events if hasattr(event, "kevlar"))
             yield f"{name}, streamed", marks
+        with of_openai.chat.completions.stream(model=model, **calls["chat"][1]) as events:
+            message = events.until_done().current_completion_snapshot.choices[0].message
+            yield "chat, by the helper", getattr(message, "kevlar", {})
+        with of_openai.responses.stream(model=model, **calls["responses"][1]) as events:
+            yield "responses, by the helper", getattr(list(events)[-1].response, "kevlar", {})
+        with of_anthropic.messages.stream(model=model, **calls["messages"][1]) as events:
+            yield "messages, by the helper", getattr(events.get_final_message(), "kevlar", {})
 
 
 def _of_plain_http(url: str) -> Iterator[tuple[str, dict[str, Any]]]:

@@ -14,7 +14,8 @@ _CHAT: Any = [{"role": "user", "content": "Hi"}]
 
 def read_with_sdk(path: str, stream: bytes) -> Any:
     """The final object that the SDK's stream helper builds from the events."""
-    http = httpx2 if path == "/v1/messages" else httpx
+    sdk = anthropic if path == "/v1/messages" else openai
+    http = httpx if issubclass(sdk.DefaultHttpxClient, httpx.Client) else httpx2
     response = http.Response(200, content=stream, headers={"Content-Type": "text/event-stream"})
     options = {"api_key": "none", "http_client": http.Client(transport=http.MockTransport(lambda _: response))}
     if path == "/v1/messages":

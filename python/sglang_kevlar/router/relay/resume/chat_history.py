@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from sglang_kevlar.http_common import response_marks
 from sglang_kevlar.router.relay.resume import sse
 from sglang_kevlar.router.relay.resume.transcript import Transcript
 
@@ -13,7 +14,7 @@ REASONING = "reasoning_content"
 CONTENT = "content"
 
 _HEAD_FIELDS = ("id", "object", "created", "model")
-_DELTA_FIELDS = frozenset({"role", REASONING, CONTENT, "tool_calls"})
+_DELTA_FIELDS = frozenset({"role", REASONING, CONTENT, "tool_calls", response_marks.FIELD})
 _CHOICE_FIELDS = frozenset({"index", "delta", "logprobs", "finish_reason", "matched_stop", "usage"})
 
 
