@@ -136,24 +136,38 @@ class Drainer:
             for request in self.dispatcher.in_flight.values()
         )
 
+    async def take_offers(self, lifecycle: GroupLifecycle, cause: str) -> None:
+        """For an external worker without a replica: migrate what it offers, where another one would run it at once."""
+        async with self.lock:
+            channel = self.groups.channels.get(lifecycle.group)
+            if channel is None or lifecycle.serves:
+                return
+            requests = self.dispatcher.requests_on(lifecycle.group, lifecycle.epoch)
+            offered = [each for each in requests if each.is_offered and self._can_migrate(each)]
+            free = [each for each in offered if self._survives_loss(each) and self._may_leave_unjudged(each)]
+            self._leave_unjudged(channel, self._targets(free), cause)
+
     async def spare_requests(self, lifecycle: GroupLifecycle, cause: str) -> bool:
         """For an external worker that holds its requests through a restart, and resumes all of them itself.
 
-        Returns False if no request has to stay there: none that a failover would fail, and none that
-        `InFlight.is_kept_by_pod`. Otherwise the other requests migrate here, and the caller must not end the epoch.
+        Returns False if no request has to stay there: none that a failover would fail, none that no other group
+        can serve, and none that `InFlight.is_kept_by_pod`. Otherwise the other requests migrate here, and the caller
+        must not end the epoch.
         """
         async with self.lock:
-            channel, dispatcher = self.groups.channels.get(lifecycle.group), self.dispatcher
-            requests = dispatcher.requests_on(lifecycle.group, lifecycle.epoch)
+            channel = self.groups.channels.get(lifecycle.group)
+            requests = self.dispatcher.requests_on(lifecycle.group, lifecycle.epoch)
             free = [each for each in requests if self._survives_loss(each)]
             if channel is None or len(free) == len(requests):
                 return False
-            cleared = [each for each in free if self._may_leave_unjudged(each)]
-            going = [each for each in cleared if self._has_target(each, must_leave=True)]
-            if going and not lifecycle.serves:
-                dispatcher.detector.on_relief(lifecycle.group, lifecycle.epoch, going, clock.monotonic())
-                self._migrate(channel, dict.fromkeys(going), cause, "report")
+            if not lifecycle.serves:
+                self._leave_unjudged(channel, dict.fromkeys(filter(self._may_leave_unjudged, free)), cause)
             return True
+
+    def _leave_unjudged(self, channel: Channel, targets: Mapping[InFlight, int | None], cause: str) -> None:
+        if targets:
+            self.dispatcher.detector.on_relief(channel.group, channel.epoch, [*targets], clock.monotonic())
+            self._migrate(channel, targets, cause, "report")
 
     def _may_leave_unjudged(self, request: InFlight) -> bool:
         """Without the loss of the epoch, no crash is blamed on a request here, and no failover counts. So a request
@@ -163,7 +177,8 @@ class Drainer:
 
     def _survives_loss(self, request: InFlight) -> bool:
         may_fail_to_resume = bool(request.delivered_tokens) and not request.resumes_reliably
-        return self.dispatcher.eligibility.may_move(request) and not may_fail_to_resume
+        may_move = self.dispatcher.eligibility.may_move(request) and not may_fail_to_resume
+        return may_move and self._has_target(request, must_leave=True)
 
     async def _relieve(self, channel: Channel) -> None:
         async with self.lock:

@@ -157,6 +157,8 @@ class InFlight(ABC):
         self.may_carry_slowness = False
         #: in a router: what its workers have last said about its attempts there
         self.pod_reports: dict[Attempt, RequestReport] = {}
+        #: in a router: the attempt that its worker has last offered, and until when that holds (monotonic time)
+        self.offer: tuple[Attempt, float] | None = None
 
     @property
     def attempt(self) -> Attempt:
@@ -175,6 +177,14 @@ class InFlight(ABC):
         """Whether its worker has it in quarantine, or on a sibling. Only a fault or a drain then moves it."""
         report = self.pod_report
         return report is not None and (report.is_quarantined or report.lent_tokens is not None)
+
+    @property
+    def is_offered(self) -> bool:
+        """Whether its worker has just said that it waits there, and would lose no work elsewhere."""
+        if self.offer is None:
+            return False
+        attempt, expires_at = self.offer
+        return attempt is self.entry.attempt and clock.monotonic() < expires_at
 
     @property
     def is_on_retry(self) -> bool:

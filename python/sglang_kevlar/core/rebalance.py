@@ -436,10 +436,17 @@ def infer_queue(load: GroupLoad, silent: list[InFlight], retracted: int = 0) -> 
     # A request that is not streamed is silent while it runs, and would lose that work. So it counts only if the
     # worker's other clients cannot account for the queue. For some seconds those include the requests that have left.
     uncertain = len(silent) - (waiting - load.lifecycle.foreign_requests)
-    queue = [each for at, each in enumerate(silent) if at >= uncertain or each.shows_progress]
+    if (report := load.lifecycle.sibling) is not None and report.offered is not None:
+        uncertain = len(silent)  # that worker says which requests wait
+    queue = [each for at, each in enumerate(silent) if at >= uncertain or each.shows_progress or each.is_offered]
     # The count lacks the latest arrivals, which must not hide a request that has evidently waited for longer.
     passed_over = load.lifecycle.passed_over
-    queue.sort(key=lambda each: (each.attempt.wire_rid in passed_over, each.found_group_full, -each.priority))
+
+    def evidence(request: InFlight) -> tuple[bool, bool, float]:
+        is_known_to_wait = request.is_offered or request.attempt.wire_rid in passed_over
+        return is_known_to_wait, request.found_group_full, -request.priority
+
+    queue.sort(key=evidence)
     our_share = math.ceil(waiting * load.requests / max(1, load.all_requests))
     return queue[max(0, len(queue) - our_share) :]
 

@@ -38,3 +38,6 @@ class SiblingReport(msgspec.Struct, frozen=True):
     #: By `RouterAttempt.name`: the routers' requests that are suspects, and all of them while no own replica is
     #: healthy. It has only those of the frontend that responds.
     requests: dict[str, RequestReport] = {}
+    #: By the same names: the requests that wait here, and would lose no work on another server. None if the server
+    #: cannot say, as with several frontends.
+    offered: list[str] | None = None

@@ -249,13 +249,15 @@ class Borrower(Borrowing, RequestHooks):
         lenders = self._only_lender_for(request), self._lacking_adapter.get(request)
         return self._tokens_to_start(request).bit_length(), is_too_long, lenders
 
+    def has_lender(self) -> bool:
+        """Whether a sibling lends a replica that makes progress. That replica may be full."""
+        return any(not sibling.offer.is_stalled for sibling in self._usable())
+
     def may_lend_new_requests(self) -> bool:
-        has_lender = any(not sibling.offer.is_stalled for sibling in self._usable())
-        return has_lender and not self._refusal() and not self._may_repeat_crash(prompt_tokens=1)
+        return self.has_lender() and not self._refusal() and not self._may_repeat_crash(prompt_tokens=1)
 
     def may_give_second_opinion(self, request: InFlight) -> bool:
-        has_lender = any(not sibling.offer.is_stalled for sibling in self._usable())
-        return has_lender and not self._refusal() and not self.is_unlendable(request)
+        return self.has_lender() and not self._refusal() and not self.is_unlendable(request)
 
     def ask_for_peer(self) -> bool:
         self._needs_peer_until = clock.monotonic() + PEER_REQUEST_S

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import hashlib
+from collections import defaultdict
 from collections.abc import Callable
+from itertools import islice
 from typing import Any
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failover import Failover
-from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.fleet import stays_as_suspect
+from sglang_kevlar.core.in_flight import Call, InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.pod_protocol.request_report import RequestReport, RouterAttempt
 from sglang_kevlar.server.outcome import RequestOutcome
@@ -16,6 +19,8 @@ from sglang_kevlar.siblings.source import SiblingGroups
 
 #: After this long the earlier holder lacks too much, however little a new one has.
 MAX_CATCH_UP_S = 30.0
+#: One report offers at most so many requests, the oldest first.
+MAX_OFFERS = 1024
 
 
 def server_id(launch_id: str) -> str:
@@ -48,6 +53,33 @@ def request_reports(
             name = attempt.name
             reports[name] = _merged(report, reports[name]) if name in reports else report
     return reports
+
+
+def offered_requests(failover: Failover[Any], has_lender: bool) -> list[str] | None:
+    """`SiblingReport.offered`. ``has_lender``: whether any sibling's replica is healthy, even if it is full."""
+    if failover.journal.mark:
+        return None
+    # If the siblings have failed too, so may have others, and the router does not know that yet.
+    if not has_lender and not failover.groups.router.any_serves():
+        return []
+    dispatcher = failover.dispatcher
+
+    def may_leave(request: InFlight) -> bool:
+        entry = request.entry
+        is_waiting = entry.attempt is None or not entry.started
+        loses_work = bool(entry.delivered) and request.may_start_again
+        return is_waiting and not loses_work and not stays_as_suspect(dispatcher.detector.standing(request))
+
+    # To a router, the requests of a batch or of n > 1 are one. So all of them must wait, and none may have ended.
+    waiting: defaultdict[Call | InFlight, list[InFlight]] = defaultdict(list)
+    for request in filter(may_leave, dispatcher.in_flight.values()):
+        waiting[request.call or request].append(request)
+    whole = (parts[0] for parts in waiting.values() if len(parts) >= _count_parts(parts[0]))
+    return [attempt.name for attempt in islice(filter(None, map(_attempt_of, whole)), MAX_OFFERS)]
+
+
+def _count_parts(request: InFlight) -> int:
+    return 1 if request.call is None else len(request.call.requests)
 
 
 def _merged(one: RequestReport, other: RequestReport) -> RequestReport:

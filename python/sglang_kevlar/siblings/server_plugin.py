@@ -48,6 +48,7 @@ from sglang_kevlar.siblings.route import LendingRoute, Links
 from sglang_kevlar.siblings.router_report import (
     ReportedHolder,
     has_failed_elsewhere,
+    offered_requests,
     request_reports,
     server_id,
 )
@@ -287,6 +288,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             host="" if self._plan.kevlar.admin_port else self._own.location.node,
             protection="" if self._plan.kevlar.admin_port else self._protection(),
             requests=request_reports(self._failover, self._borrower.report_on),
+            offered=offered_requests(self._failover, self._borrower.has_lender()),
         )
 
     def status(self) -> dict[str, Any]:

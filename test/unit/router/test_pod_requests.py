@@ -96,3 +96,18 @@ async def test_a_request_that_its_pod_keeps_is_not_taken_for_one_in_a_queue(flee
         assert ours.tries == [1, 0]
         pod.sibling.requests.clear()
         assert await result == RIGHT and ours.tries == [1, 1]
+
+
+async def test_a_stream_that_no_other_pod_can_serve_waits_for_its_pods_replica(fleet) -> None:
+    async with fleet(are_siblings=True) as ours:
+        pod, other = ours.workers
+        other.update_weights("m", "next")
+        await eventually(lambda: ours.failover.groups.channels[1].lifecycle.identity.label == "next")
+        pod.update_weights("m", "last")
+        await eventually(lambda: ours.failover.groups.channels[0].lifecycle.identity.label == "last")
+        result = await ours.begin(tokens=300)
+        pod.lose_replica()
+        await asyncio.sleep(1)
+        assert not result.done()
+        pod.regain_replica()
+        assert await result == RIGHT and ours.tries == [1, 0]

@@ -142,7 +142,7 @@ class RelayedRequest(InFlight):
             return False
         if self.response.has_started:
             return self.resumes_from_record or self.is_exact_without_record
-        return self.job.is_idempotent and not self.entry.had_token
+        return self.job.is_idempotent and (not self.entry.had_token or self.is_offered)
 
     @property
     def is_exact_without_record(self) -> bool:

@@ -377,11 +377,12 @@ class WorkerMonitor:
                 self._note_pause()
                 continue
             self.unready = f"{self.http.url} has no replica"
+            self._on_suspicion(self.unready)
             if lost_for_s < NO_REPLICA_GRACE_S:
                 interval_s = min(POLL_INTERVAL_S, max(FAST_POLL_INTERVAL_S, NO_REPLICA_GRACE_S - lost_for_s))
+                await self._take_offers()
             elif self._another_serves() and not await self._keeps_requests(self.unready):
                 return Loss("report", self.unready, clock.monotonic() - lost_for_s)
-            self._on_suspicion(self.unready)
 
     def with_onset(self, loss: Loss) -> Loss:
         """A request that came after the worker had become unready, as in a shutdown, has not caused its loss."""
@@ -403,6 +404,12 @@ class WorkerMonitor:
         loads = () if drainer is None else drainer.groups.router.groups.values()
         others = (load.lifecycle for load in loads if load.lifecycle.known is not self._worker)
         return any(not other.suspicions and other.known.worker_type != "prefill" for other in others)
+
+    async def _take_offers(self) -> None:
+        lifecycle, drainer = self._worker.lifecycle, self._drainer()
+        if lifecycle.sibling is not None and drainer is not None:
+            await self._poll_sibling_report()
+            await drainer.take_offers(lifecycle, self.unready)
 
     async def _keeps_requests(self, cause: str) -> bool:
         lifecycle = self._worker.lifecycle

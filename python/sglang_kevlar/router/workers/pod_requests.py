@@ -14,6 +14,9 @@ from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.pod_protocol.request_report import RouterAttempt
 from sglang_kevlar.pod_protocol.sibling_report import SiblingReport
 
+#: An offer holds for this long, unless the next report comes first. The request may have begun to run meanwhile.
+OFFER_VALID_S = 2.0
+
 
 class _Progress(NamedTuple):
     """Of a request that a sibling of its worker runs."""
@@ -43,17 +46,20 @@ class PodRequests:
         return hashlib.blake2b(wire_rid.encode(), key=self._key, digest_size=12).hexdigest().encode()
 
     def is_news(self, of_pod: SiblingReport) -> bool:
-        """False while nothing fails, so that a poll then visits no request."""
-        return self._has_reports or bool(of_pod.requests)
+        """False while nothing fails or waits, so that a poll then visits no request."""
+        return self._has_reports or bool(of_pod.requests or of_pod.offered)
 
     def note(self, of_pod: SiblingReport, requests: Iterable[InFlight], now: float) -> None:
         """Give each of the worker's ``requests`` its report. One that makes no progress does not count as lent."""
-        self._has_reports = bool(of_pod.requests)
+        self._has_reports = bool(of_pod.requests or of_pod.offered)
+        offered = set(of_pod.offered or ())
         self.quarantined.clear()
         lent_before, self._lent = self._lent, {}
         for request in requests:
             attempt = request.attempt
-            report = of_pod.requests.get(RouterAttempt(self._secret_of(attempt.wire_rid)).name)
+            name = RouterAttempt(self._secret_of(attempt.wire_rid)).name
+            request.offer = (attempt, now + OFFER_VALID_S) if name in offered else None
+            report = of_pod.requests.get(name)
             if report is None:
                 request.pod_reports.pop(attempt, None)
                 continue
