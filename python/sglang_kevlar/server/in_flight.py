@@ -64,6 +64,8 @@ class SglangRequest(InFlight):
         self.has_stop_strings = bool(message.sampling_params.stop_strs or message.sampling_params.stop_regex_strs)
         #: how many of the delivered tokens are reasoning, as of the last output that went through the endpoint
         self.reasoning_tokens = 0
+        #: how many of them came from a carried record; the metrics of the server that generated them have them
+        self.replayed_tokens = 0
         #: whether the current group has reported that it runs the request
         self.has_start_report = False
         #: how many tokens the current group recomputed

@@ -162,9 +162,13 @@ class OutputMixin(frontend_api.TokenizerManager, ResponseSink):
             allowed = get_observability().tokenizer_metrics_allowed_custom_labels or ()
             request.custom_labels = {name: value for name, value in request.custom_labels.items() if name in allowed}
 
-    def collect_metrics(self, *args: Any, **kwargs: Any) -> None:
+    def collect_metrics(self, state: ReqState, recv_obj: Any, i: int, request_stats: Any) -> None:
+        request = self.failover.dispatcher.in_flight.get(state.obj.rid)
         try:
-            super().collect_metrics(*args, **kwargs)
+            if request is not None and request.replayed_tokens:
+                self.collect_resumed_metrics(state, recv_obj, i, request.replayed_tokens)
+            else:
+                super().collect_metrics(state, recv_obj, i, request_stats)
         except Exception as error:
             _log_skipped("metrics", error)
 

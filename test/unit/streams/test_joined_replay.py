@@ -10,6 +10,7 @@ from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -109,6 +110,23 @@ def test_stream_resumes_although_its_parser_finds_a_marker_only_in_joined_text(
     ).continued(pod.url)
     assert cut_at(whole, 50).continued(pod.url).said() == whole.said()
     assert len(set(restored)) == 2, "it was replayed again, one output at a time"
+
+
+@pytest.mark.parametrize("name", ["text", "generate"])
+def test_metrics_count_the_request_and_each_token_once(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    cut = cut_at(CarriedStream(*REQUESTS[name]).continued(pod.url), -20)
+    collector = Mock(labels={"model_name": "m"})
+    monkeypatch.setattr(pod.manager, "metrics_collector", collector, raising=False)
+    monkeypatch.setattr(pod.manager, "enable_metrics", True)
+    monkeypatch.setattr(pod.manager, "count_tokens", pod.manager._count_tokens)
+    cut.continued(pod.url)
+    own_tokens = TOKENS - len(pod.requests[-1].resume.output_ids)
+    collector.generation_tokens_total.labels.assert_called_once_with(model_name="m", is_streaming="true")
+    collector.generation_tokens_total.labels().inc.assert_called_once_with(own_tokens)
+    assert 0 < sum(call.args[-1] for call in collector.observe_inter_token_latency.call_args_list) < own_tokens
+    assert not (collector.observe_one_finished_request.called or collector.observe_time_to_first_token.called)
 
 
 @pytest.mark.io

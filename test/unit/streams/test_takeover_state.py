@@ -33,7 +33,7 @@ NOT_CARRIED = {
     """,
     "the replay of the recorded outputs and of the recorded end rebuilds it": """
         Entry: delivered
-        SglangRequest: ended
+        SglangRequest: ended replayed_tokens
         RequestOutcome: failure cause first_token delivered has_ended
         Call: has_output
     """,

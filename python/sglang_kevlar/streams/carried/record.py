@@ -353,7 +353,8 @@ class CarriedProgress(Progress):
         return batch, state
 
     def on_restored(self, batch: Any, request: SglangRequest) -> None:
-        """The router has the message already."""
+        """Record nothing, because the router has the message."""
+        request.replayed_tokens = request.delivered_tokens
 
     def refusal_of_restore(self, rid: str, why: str) -> Failure:
         return refusal(why)

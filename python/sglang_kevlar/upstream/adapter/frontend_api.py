@@ -80,6 +80,23 @@ class TokenizerManager(tokenizer_manager.TokenizerManager):  # type: ignore[misc
         """Count the only row of ``output``, which does not end the request, in SGLang's metrics."""
         self.collect_metrics(state, output, 0, state.request_stats)
 
+    def collect_resumed_metrics(self, state: Any, output: Any, row: int, replayed_tokens: int) -> None:
+        """Count only this server's tokens, and their ITL. The request counts on the server where it began."""
+        tokens = output.completion_tokens[row]
+        if tokens <= replayed_tokens:
+            return
+        if not state.ttft_observed:
+            state.ttft_observed = True
+            state.last_completion_tokens = tokens
+            state.time_stats.set_last_time()
+        if not state.finished:
+            super().collect_metrics(state, output, row, state.request_stats)
+            return
+        labels = {**self.metrics_collector.labels, **(state.obj.custom_labels or {}), "is_streaming": "true"}
+        if self.enable_priority_scheduling and state.obj.priority is not None:
+            labels["priority"] = str(state.obj.priority)
+        self.metrics_collector.generation_tokens_total.labels(**labels).inc(tokens - replayed_tokens)
+
     async def _send_with_disconnect_monitor(self, send: Awaitable[None], obj: Any, request: Any) -> None:
         await send  # SGLang's method would cost a task and a timer for each request
 
