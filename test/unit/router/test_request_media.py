@@ -68,6 +68,13 @@ def test_the_next_turn_finds_the_prefix_of_its_own_picture(first: str, again: st
 
 
 @pytest.mark.parametrize("request_", [{"text": "a" * 1000}, {"input_ids": [1] * 200}])
+def test_native_prompts_share_a_prefix_only_with_the_same_first_picture(request_: dict[str, Any]) -> None:
+    pictures = ("AAAA", ["AAAA", "of the next turn"], "AAAB", None)
+    first_blocks = [estimate(request_ | {"image_data": each}).blocks[0] for each in pictures]
+    assert first_blocks[0] == first_blocks[1] and len({*first_blocks}) == 3
+
+
+@pytest.mark.parametrize("request_", [{"text": "a" * 1000}, {"input_ids": [1] * 200}])
 def test_prompts_share_a_prefix_only_with_the_same_adapter(request_: dict[str, Any]) -> None:
     first_blocks = [estimate(request_, adapter).blocks[0] for adapter in ("a", "a", "b", None)]
     assert first_blocks[0] == first_blocks[1] and len({*first_blocks}) == 3

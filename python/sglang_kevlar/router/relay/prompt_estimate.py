@@ -45,6 +45,7 @@ class PromptEstimate(NamedTuple):
 def estimate(request: Mapping[str, Any], adapter: str | None = None) -> PromptEstimate:
     """``request`` is not validated, so any field may have any type. ``adapter``: its LoRA adapter, whose KV differs."""
     namespace = DEFAULT_NAMESPACE if adapter is None else ascii(adapter)
+    namespace += _media_beside_prompt(request)
     prompts = [_as_text(value) if name == "tools" else value for name in _PROMPT_FIELDS if (value := request.get(name))]
     max_new_tokens = output_limit(request) or RESERVE_NEW_TOKENS
     items = [*media.media_in(request)]
@@ -90,10 +91,24 @@ def _texts(value: Any, depth: int) -> Iterator[str]:
             yield from _texts(each, depth - 1)
 
 
-def _media_as_text(item: str) -> str:
-    """An item's bytes say nothing about its tokens. A link's query is left out: it may be signed anew for each turn."""
+def _media_beside_prompt(request: Mapping[str, Any]) -> str:
+    """The name of the first such item, as of ``/generate``; empty if there is none.
+
+    Its place in the prompt is unknown, so it counts as the start. Later ones do not count: each turn may add one.
+    """
+    items = (item for name in sorted(media.MEDIA_FIELDS) for item in media.items_of(name, request.get(name)))
+    return next(map(_media_name, items), "")
+
+
+def _media_name(item: str) -> str:
+    """A link's query is left out: it may be signed anew for each turn."""
     name = item.partition("?")[0] if media.is_link(item) else item
-    letters = f"{zlib.crc32(name.encode(errors='replace')):08x}".translate(_DIGITS_TO_LETTERS)
+    return f"{zlib.crc32(name.encode(errors='replace')):08x}"
+
+
+def _media_as_text(item: str) -> str:
+    """An item's bytes say nothing about its tokens."""
+    letters = _media_name(item).translate(_DIGITS_TO_LETTERS)
     return letters * (_MEDIA_LETTERS // len(letters))
 
 
