@@ -756,15 +756,16 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = False
     relay_memory: Annotated[
-        int,
+        int | None,
         Flag(
             "Memory, in MiB, in which relay mode records streams so that it can resume them. A stream that no longer "
-            "fits continues, but ends with an error if its worker crashes.",
+            "fits continues, but ends with an error if its worker crashes. Default: what request bodies leave of the "
+            "router's memory, from 96 MiB to 4 GiB.",
             flag_values.at_least(1),
             metavar="MIB",
             relay_mode=True,
         ),
-    ] = 96
+    ] = None
     # See `router.workers.tls`.
     ca_cert_paths: Annotated[
         tuple[str, ...],

@@ -95,6 +95,11 @@ class BodyBudget:
         self._large = 0
         self._memory, self._memory_used = memory, 0
 
+    @property
+    def unused_memory(self) -> int:
+        """0 if the bodies' memory is not counted."""
+        return 0 if self._memory is None else self._memory - self._memory_used
+
     def take(self, size: int, counted: int) -> int:
         """Account for a body that has grown to ``size`` bytes, ``counted`` of which are already charged to the budget.
 

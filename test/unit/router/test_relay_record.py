@@ -30,8 +30,10 @@ from kevlar_testing.fakes.relay_world import (
     worker,
 )
 from kevlar_testing.fakes.scripted_http import CHUNKED, ReceivedRequest, ScriptedHttpServer, Write, chunk
+from sglang_cpu import cgroups
 from sglang_kevlar.core.eligibility import MAX_REFUSALS
 from sglang_kevlar.core.placement import Cause
+from sglang_kevlar.http_common.body_limit import BodyBudget
 from sglang_kevlar.pod_protocol import carried_record
 from sglang_kevlar.pod_protocol.carried_record import COUNTS_LINE_START, KEEP_ALIVE_LINE, VOID_LINE, ResumePoint
 from sglang_kevlar.pod_protocol.request_report import ATTEMPT_HEADER
@@ -566,6 +568,31 @@ async def test_records_count_against_the_memory_limit_and_leave_half_of_it_to_tr
     assert second.strip(line + sse.DONE) == second.strip(b"k:1\n" + sse.DONE) == sse.DONE
     assert (second.is_usable, budget.used_bytes) == (False, 300)
     assert "--relay-memory" in caplog.text
+
+
+@pytest.mark.parametrize(("relay_memory", "fits"), [(None, True), (96, False)])
+async def test_a_router_with_a_gib_keeps_the_records_of_a_thousand_long_streams(monkeypatch, relay_memory, fits):
+    for name in ("free_memory", "available_memory"):
+        monkeypatch.setattr(cgroups, name, lambda: 950 << 20)
+    async with worker(respond_with(200)) as pod, router(pod, relay_memory=relay_memory) as ours:
+        await ours.ask("/health", method="GET")
+        budget = ours.relay.settings.budget
+        budget.used_bytes = 1000 * 5000 * 60  # with their transcripts
+        record = CarriedRecord(budget)
+        record.keep(b"k:1\n")
+        assert record.is_usable == fits
+
+
+async def test_records_yield_their_memory_to_request_bodies():
+    budget, bodies = TranscriptBudget(100), BodyBudget(memory=10_000)
+    budget.share_with(bodies)
+    budget.stream_bytes = 10_000
+    record = CarriedRecord(budget)
+    record.keep(b"x" * 2000)
+    assert record.is_usable
+    bodies._memory_used = 7000
+    record.keep(b"x")
+    assert not record.is_usable
 
 
 async def test_a_resumed_stream_holds_no_copy_of_its_record_outside_the_memory_limit():

@@ -41,6 +41,8 @@ class RelayMiddleware:
         self.app = app
         self._only_routes = args.only_routes
         self._bodies = BodyBudget(args.max_payload_size, memory_for_bodies() if args.only_routes else None)
+        if args.relay_memory is None:
+            relay.settings.budget.share_with(self._bodies)
         self._relay = relay
         self._find_endpoint = find_endpoint
 

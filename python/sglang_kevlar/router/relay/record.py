@@ -28,7 +28,7 @@ BUDGET_SHARE = 0.5
 
 _DROPPED = (
     "%d streams have lost their records, and may not resume exactly: a record may take %d MiB, and all of them half of "
-    "--relay-memory (%d MiB). Raise that flag if the router has many long streams."
+    "--relay-memory (%d MiB). Raise the router's memory limit, or that flag, if it has many long streams."
 )
 #: a line of the record, or a comment of a proxy, which the worker does not count as an event
 _NO_EVENT = re.compile(rb"(?m)^(?:(%b.*\n)|:.*\n\n?)" % LINE_START)

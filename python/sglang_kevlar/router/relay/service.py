@@ -33,7 +33,7 @@ from sglang_kevlar.router.relay.planned_attempt import PlannedAttempt
 from sglang_kevlar.router.relay.request import RelayedRequest, RelayJob
 from sglang_kevlar.router.relay.resume import coverage, probe
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
-from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
+from sglang_kevlar.router.relay.resume.transcript import MIN_DEFAULT_MIB, TranscriptBudget
 from sglang_kevlar.router.relay.version_constraint import EnforcingWorkers
 from sglang_kevlar.router.relay.worker_client import WorkerClient, runs_model
 from sglang_kevlar.router.workers import own_trouble
@@ -84,7 +84,7 @@ class Relay(RequestHooks):
         self.enforcing_workers = EnforcingWorkers(failover.groups)
         #: If so, an empty table is an outage that requests wait out, as in a rollout that replaces all pods at once.
         self._expects_workers = args.service_discovery or bool(workers)
-        budget = TranscriptBudget(args.relay_memory << 20)
+        budget = TranscriptBudget((args.relay_memory or MIN_DEFAULT_MIB) << 20)
         self.settings = ResumeSettings(
             budget,
             exact_only=args.moved_answers == "exact",

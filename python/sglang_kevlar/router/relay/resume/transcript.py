@@ -5,10 +5,16 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator
 
+from sglang_cpu import cgroups
+from sglang_kevlar.http_common.body_limit import BodyBudget
+
 #: Events are compressed in blocks of this size. They repeat each other, so a block shrinks to a few percent.
 BLOCK_BYTES = 32 << 10
 #: the default bound for one stream, after compression: about a million chat tokens without log-probs
 MAX_STREAM_BYTES = 16 << 20
+#: the range of the bound for all streams, without --relay-memory
+MIN_DEFAULT_MIB = 96
+MAX_DEFAULT_MIB = 4096
 
 
 class TranscriptLostError(Exception):
@@ -19,11 +25,21 @@ class TranscriptBudget:
     """The compressed bytes that all transcripts may hold. Each also holds less than `BLOCK_BYTES` uncompressed."""
 
     def __init__(self, total_bytes: int, stream_bytes: int = MAX_STREAM_BYTES) -> None:
-        self.total_bytes = total_bytes
+        self._least_bytes = self._most_bytes = total_bytes
+        self._bodies = BodyBudget()
         self.stream_bytes = min(stream_bytes, total_bytes)
         self.used_bytes = 0
         #: how many carried records have exceeded a bound (`relay.record`)
         self.dropped_records = 0
+
+    def share_with(self, bodies: BodyBudget) -> None:
+        """Also use the memory that request bodies leave unused. They come first, and the budget shrinks for them."""
+        self._bodies = bodies
+        self._most_bytes = min(MAX_DEFAULT_MIB << 20, cgroups.available_memory() * 3 // 4)
+
+    @property
+    def total_bytes(self) -> int:
+        return max(self._least_bytes, min(self._most_bytes, self._bodies.unused_memory))
 
 
 class Transcript:
