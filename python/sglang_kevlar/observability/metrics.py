@@ -58,8 +58,8 @@ Unprotected = Literal["files", "chat", "tools", "field", "route", "settings", "r
 #: Why a crash can end a relayed response: its route, a field that needs the lost worker, or a replay that may differ.
 NoFailover = Literal["route", "field", "replay"]
 #: Why a request is in relay mode. "release": the workers run another one. "standalone": the router runs without SGLang.
-#: "media": only its record shows whether its linked media have changed.
-RelayReason = Literal[Unprotected, "release", "standalone", "media"]
+#: "record": only a carried record resumes it exactly.
+RelayReason = Literal[Unprotected, "release", "standalone", "record"]
 #: upper bounds in seconds for a copy of weights from one group to another
 TRANSFER_BUCKETS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300)
 #: "changed": the weights were changed during the transfer, so it does not count

@@ -93,6 +93,7 @@ class RouterPlugin(ServerPlugin):
         if not plan.unread.all:
             compatibility.vocab_size = manager.model_config.vocab_size
             compatibility.architectures = manager.model_config.hf_config.architectures or ()
+            compatibility.sampling_defaults = manager.model_config.get_default_sampling_params()
         if not plan.unread.all and contract.holds_or_warn("settings-reload"):
             from sglang_kevlar.router.token_mode.reload import reload_settings
 

@@ -270,7 +270,7 @@ async def test_pods_that_write_records_stay_in_token_mode_and_relayed_streams_as
 @pytest.mark.parametrize(
     ("version_", "flags", "changes", "reason"),
     [
-        (carried_record.VERSION, {}, {}, "media"),
+        (carried_record.VERSION, {}, {}, "record"),
         (carried_record.VERSION, {}, {"image_data": "AAAA"}, None),
         (carried_record.VERSION, {}, {"stream": False}, None),
         (carried_record.VERSION, {"has_own_settings": True}, {}, None),
@@ -282,6 +282,27 @@ async def test_a_stream_with_a_url_is_relayed_to_pods_that_write_records(version
     offer = {carried_record.OFFER_FIELD: version_}
     body = REQUESTS["/generate"] | {"stream": True, "image_data": "https://images.example/a.png"} | changes
     async with worker(respond_json, **offer) as pod, frontend(pod, unread=Unparsed(), **flags) as ours:
+        assert (await ours.ask("/generate", body)).headers.get(REASON) == reason
+
+
+@pytest.mark.io
+@pytest.mark.parametrize(
+    ("params", "info", "model_defaults", "reason"),
+    [
+        ({"presence_penalty": 1}, {}, {}, "record"),
+        ([{}, {"repetition_penalty": 1.1}], {}, {}, "record"),
+        ({"repetition_penalty": None}, {}, {"repetition_penalty": 1.05}, "record"),
+        ({}, {"preferred_sampling_params": {"presence_penalty": 1}}, {}, "record"),
+        ({"regex": "a+"}, {"grammar_backend": "llguidance"}, {}, "record"),
+        ({"regex": "a+", "frequency_penalty": 1}, {}, {}, None),
+        ({"repetition_penalty": 1}, {}, {"repetition_penalty": 1.05}, None),
+    ],
+)
+async def test_a_stream_is_relayed_to_pods_only_if_token_mode_is_not_exact(params, info, model_defaults, reason):
+    offer = {carried_record.OFFER_FIELD: carried_record.VERSION}
+    body = REQUESTS["/generate"] | {"stream": True, "sampling_params": params}
+    async with worker(respond_json, **offer, **info) as pod, frontend(pod, unread=Unparsed()) as ours:
+        ours.side.sampling_defaults = model_defaults
         assert (await ours.ask("/generate", body)).headers.get(REASON) == reason
 
 

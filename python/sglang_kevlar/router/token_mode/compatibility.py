@@ -67,6 +67,7 @@ class WorkerCompatibility:
         #: of the workers' model; None if the frontend cannot load the model's files
         self.vocab_size: int | None = None
         self.architectures: Sequence[str] = ()
+        self.sampling_defaults: Mapping[str, Any] = {}
         #: for every response that the frontend writes itself
         self.response_headers: list[tuple[bytes, bytes]] = []
         #: applies new settings to the frontend (`reload.reload_settings`); None if it cannot load the model's files

@@ -21,7 +21,6 @@ from sglang_kevlar.router.relay.middleware import RelayMiddleware, aborts_all
 from sglang_kevlar.router.relay.route_table import Endpoint, FindEndpoint
 from sglang_kevlar.router.relay.service import Relay
 from sglang_kevlar.router.relay.standalone import sglang_routes
-from sglang_kevlar.router.shared.media import MEDIA_FIELDS
 from sglang_kevlar.router.token_mode.compatibility import WorkerCompatibility
 from sglang_kevlar.router.token_mode.first_try import FirstTry
 from sglang_kevlar.router.token_mode.mode_rules import (
@@ -51,7 +50,7 @@ class TokenModeMiddleware(RelayMiddleware):
     async def _serve_inference(self, scope: Scope, path: str, body: bytes, receive: Receive, send: Send) -> None:
         rules, endpoint = self._rules, scope["endpoint"].name
         reason, relay_fields = rules.route_reason(endpoint), rules.relay_fields(endpoint, path)
-        may_need_record = self._may_need_record(body)
+        may_need_record = self._may_need_record(path, body)
         if reason is None and not (relay_fields or rules.prefers_relay or may_need_record):
             await self._parse_here(scope, again(body, receive), send)
             return
@@ -66,17 +65,23 @@ class TokenModeMiddleware(RelayMiddleware):
             reason = None if self._compatibility.has_same_settings(worker.http.url) else reason
         if reason is None and rules.prefers_relay and self._is_better_relayed(request):
             reason = "release"
-        if reason is None and may_need_record and needs_record(request):
-            reason = "media"
+        if reason is None and may_need_record and self._needs_record(request):
+            reason = "record"
         if reason is None:
             chosen_group.set(group)
             await self._parse_here(scope, again(body, receive), send)
         else:
             await self._relay.to_one(self._job(scope, body, request.fields, reason, group), scope, receive, send)
 
-    def _may_need_record(self, body: bytes) -> bool:
+    def _may_need_record(self, path: str, body: bytes) -> bool:
         may_relay = self._rules.may_relay_for_record and self._only_routes
-        return may_relay and self._relay.settings.all_write_records() and may_have_field(body, MEDIA_FIELDS)
+        if not (may_relay and self._relay.settings.all_write_records()):
+            return False
+        return path.startswith("/api/") or may_have_field(body, ["stream"])  # Ollama's routes stream by default
+
+    def _needs_record(self, request: HttpRequest) -> bool:
+        facts = next((channel.server for channel in self._relay.serving()), None)
+        return needs_record(request, facts, self._compatibility.sampling_defaults)
 
     def _is_better_relayed(self, request: HttpRequest) -> bool:
         facts = self._compatibility.other_release_facts

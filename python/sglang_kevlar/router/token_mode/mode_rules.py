@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from sglang_kevlar.config.plan import Unparsed
+from sglang_kevlar.core import request_fields
+from sglang_kevlar.core.request_fields import Effect
 from sglang_kevlar.observability.metrics import RelayReason
 from sglang_kevlar.router.relay import pd_requests
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.resume import routes
 from sglang_kevlar.router.relay.resume.stream import ResumeSettings
 from sglang_kevlar.router.shared import media
+from sglang_kevlar.router.shared.carry_over import inexact_fields
 from sglang_kevlar.router.workers.server_info import Fields, ServerFacts
 from sglang_kevlar.upstream.adapter import http_api
 
@@ -32,6 +35,7 @@ _NOT_SENT = (
     *("return_sampling_mask", "return_sampling_logprobs", "return_activation_monitors"),
     *("positional_embed_overrides", "embed_overrides"),
 )
+_GRAMMAR_FIELDS = (*request_fields.GRAMMARS, "response_format", "tools")
 
 
 @dataclass
@@ -105,11 +109,36 @@ def is_better_relayed(request: HttpRequest, facts: ServerFacts, settings: Resume
     return not request.is_streamed or routes.is_reliable(request.path, request.fields, facts, settings)
 
 
-def needs_record(request: HttpRequest) -> bool:
-    """Whether a request to workers that write records is relayed, because only a record compares its media."""
+def needs_record(request: HttpRequest, facts: ServerFacts | None, model_defaults: Mapping[str, Any]) -> bool:
+    """Whether a request to workers that write records is relayed, because only a record resumes it exactly.
+
+    Others stay in token mode, which is exact also where a worker writes no record, as after an update of its weights.
+    ``facts``: of a serving worker. ``model_defaults``: the sampling parameters of the model's generation config.
+    """
     is_stored = request.path == "/v1/responses" and request.fields.get("store") is not False  # it must outlive a worker
     may_be_relayed = request.is_streamed and not (is_stored or _needs_router_state(request))
-    return may_be_relayed and routes.is_resumable(request.path) and media.has_linked_media(request.fields)
+    if not (may_be_relayed and routes.is_resumable(request.path)):
+        return False
+    if media.has_linked_media(request.fields):
+        return True
+    if facts is None:
+        return False
+    defaults = {**model_defaults, **facts.preferred_params}
+    return any(_is_inexact_in_token_mode(defaults | fields, facts) for fields in _fields_by_prompt(request.fields))
+
+
+def _fields_by_prompt(request: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """The fields that a request gives, together with each set of sampling parameters in it."""
+    nested = request.get("sampling_params") or request.get("options")
+    for params in nested if isinstance(nested, list) else [nested]:
+        fields = {**request, **params} if isinstance(params, dict) else request
+        yield {name: value for name, value in fields.items() if value is not None}
+
+
+def _is_inexact_in_token_mode(fields: Mapping[str, Any], facts: ServerFacts) -> bool:
+    loses_data = request_fields.first_used(fields.get, Effect.LOST_DATA, in_token_mode=True)
+    loses_grammar = not facts.reads_ebnf and any(map(fields.get, _GRAMMAR_FIELDS))
+    return bool(loses_data or loses_grammar or inexact_fields(fields, facts, in_token_mode=True))
 
 
 def _needs_router_state(request: HttpRequest) -> bool:
