@@ -1,16 +1,19 @@
 """The real router in relay mode in front of the pods of `siblings_fleet`, in virtual time.
 
-HTTP travels in memory. A pod's ``/ready`` and its sibling report are the product's, and its other routes are the least
-that the router needs. A prompt's tokens are all 0, and the response counts from 1.
+HTTP travels in memory. A pod's ``/ready``, its handover and its sibling report are the product's, and its other routes
+are the least that the router needs. It writes no records and replicates no KV, but names a holder when it leaves. A
+prompt's tokens are all 0, and the response counts from 1.
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -19,15 +22,17 @@ import msgspec
 from kevlar_testing.fakes.asgi_exchange import Exchange
 from kevlar_testing.fakes.relay_world import INFO, Router, router, token_event, tokens_of
 from kevlar_testing.fakes.scripted_http import CHUNKED, chunk
-from kevlar_testing.sim.controllers_replica import Poison
+from kevlar_testing.sim.controllers_replica import Job, Poison
 from kevlar_testing.sim.controllers_world import HANG_TIMEOUT_S
-from kevlar_testing.sim.siblings_fleet import Fleet, play_fleet
+from kevlar_testing.sim.siblings_fleet import ClientRequest, Fleet, Result, play_fleet
 from kevlar_testing.sim.siblings_pod import Pod
 from sglang_kevlar.integrity.shared_findings import report_to_routers
+from sglang_kevlar.pod_protocol import handover
 from sglang_kevlar.pod_protocol.corruption_report import CORRUPTION_FIELD
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD
 from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
 from sglang_kevlar.router.workers.http import ServerConnection, WorkerHttp
+from sglang_kevlar.router.workers.table import WorkerAddress
 
 POISON_PROMPT, ORDINARY_PROMPT = 101, 32
 _SCORES = {"meta_info": {"input_token_logprobs": [[None, 0], [-1.0, 1]], "output_token_logprobs": []}}
@@ -39,11 +44,16 @@ Headers = list[tuple[bytes, bytes]]
 class Client:
     tokens: int
     is_stream: bool
+    sent_at: float
+    #: when a pod last had a token for it
+    progressed_at: float = 0.0
     exchange: Exchange = field(init=False)
     #: the pods to which the router has sent its request, in order
     sent_to: list[Pod] = field(default_factory=list)
     #: those that it has taken down, each as often as it has
     victims: list[Pod] = field(default_factory=list)
+    #: `ClientRequest.runs`, of all its attempts
+    runs: dict[Job, Pod] = field(default_factory=dict)
 
     @property
     def is_right(self) -> bool:
@@ -54,6 +64,15 @@ class Client:
 def _load_of(pod: Pod) -> dict[str, int]:
     running, queued = (0, 0) if pod.replica is None else (len(pod.replica.running), len(pod.replica.queued_at))
     return {"num_running_reqs": running, "num_waiting_reqs": queued + pod.actor.count_held()}
+
+
+async def _report_of(pod: Pod) -> dict[str, Any]:
+    if pod.siblings is None:
+        return {}
+    report = pod.siblings._report()
+    lenders = (each.replica for each in pod.siblings.source.linked() if each.lends)
+    holder = next((replica.server for replica in lenders if replica is not None and report.is_leaving), "")
+    return {REPORT_FIELD: msgspec.structs.replace(report, holder=holder)}
 
 
 class _Connection:
@@ -83,7 +102,7 @@ class _Connection:
                 self._responding.cancel()
 
     def _send(self, data: bytes) -> None:
-        if not self.is_closing():
+        if not self.is_closing() and not self.pod.is_silent:
             self.protocol.data_received(data)
 
     def _reply(self, content: Any, status: int = 200) -> None:
@@ -95,8 +114,11 @@ class _Connection:
         first, *lines = head.split(b"\r\n")
         headers = [(name.lower(), value) for name, _, value in (line.partition(b": ") for line in lines)]
         pod, path = self.pod, first.split()[1].decode().partition("?")[0]
+        await pod.frontend_runs()
         if pod.is_gone:
-            self.abort()
+            return
+        if path == handover.PATH and pod.siblings is not None:
+            await self._hand_over()
         elif path == "/generate":
             await self._generate(json.loads(body), headers)
         elif path == "/v1/detokenize":
@@ -107,22 +129,36 @@ class _Connection:
             self._reply({}, 200 if pod.is_ready else 503)
         elif path == "/v1/loads":
             corruption = report_to_routers(pod.known, pod.controllers.memory.load_reports())
-            self._reply({"loads": [_load_of(pod)], REPORT_FIELD: pod.siblings._report(), CORRUPTION_FIELD: corruption})
+            self._reply({"loads": [_load_of(pod)], CORRUPTION_FIELD: corruption, **await _report_of(pod)})
         elif path in ("/server_info", "/model_info", "/openapi.json"):
             self._reply(INFO | {"paths": {"/kevlar/status": {}}})
         else:
             self._reply({"detail": "Not Found"}, 404)
+
+    async def _hand_over(self) -> None:
+        response = await self.pod.siblings._handover.respond(SimpleNamespace(receive=asyncio.Event().wait))
+        if response.status_code != 200:
+            return self._reply({}, response.status_code)
+        self._send(CHUNKED)
+        async for part in response.body_iterator:
+            self._send(chunk(part))
+        return self._send(b"0\r\n\r\n")
 
     async def _generate(self, body: dict[str, Any], headers: Headers) -> None:
         if str(body.get("rid")).startswith(PROBE_RID_PREFIX):
             return self._reply(_SCORES)
         client, prompt = self._routed.clients[int(dict(headers)[b"x-client"])], body["input_ids"]
         client.sent_to.append(self.pod)
+        if not any(prompt):  # the client has had no token
+            client.runs.clear()
         wanted, tokens = body["sampling_params"]["max_new_tokens"], []
         request = self._routed.fleet.new_request(wanted, prompt.count(0), is_stream=client.is_stream)
-        request.home, request.victims = self.pod, client.victims
+        request.home = self.pod
+        request.victims = client.victims
+        request.runs = client.runs
 
-        def on_token(_: float) -> None:
+        def on_token(now: float) -> None:
+            client.progressed_at = now
             tokens.append(prompt[-1] + len(tokens) + 1)
             if client.is_stream:
                 self._send(chunk(token_event(tokens[-1], len(tokens) - 1, len(tokens) == wanted, len(prompt))))
@@ -132,7 +168,7 @@ class _Connection:
             self._send(CHUNKED)
         failure = (await self.pod.serve(request, headers=headers)).failure
         if self.pod.is_gone:
-            return self.abort()
+            return None
         if failure is None:
             whole = {"output_ids": tokens, "meta_info": {"finish_reason": {"type": "length"}}}
             return self._send(_END) if client.is_stream else self._reply(whole)
@@ -150,20 +186,30 @@ class RoutedFleet:
         self.connections: dict[_Connection, None] = {}
 
     def connect(self, http: WorkerHttp) -> ServerConnection:
-        if (pod := self.fleet.at(http.url.removeprefix("http://"))) is None:
+        pod = next(pod for pod in reversed(self.fleet.pods) if http.url == f"http://{pod.address}")
+        if pod.is_silent:
+            raise OSError(errno.EHOSTUNREACH, "No route to host")
+        if pod.is_gone or not pod.has_started:
             raise ConnectionRefusedError
         connection = _Connection(self, pod)
         self.connections[connection] = None
         return connection.protocol
 
-    async def follow_exits(self) -> None:
+    async def follow_pods(self) -> None:
+        """What service discovery and the pods' kernels do."""
+        known = set()
         while True:
-            await asyncio.sleep(0.05)
+            for pod in self.fleet.pods:
+                if pod.address not in known and pod.is_ready:
+                    known.add(pod.address)
+                    self.router.core.workers.add(WorkerAddress(f"http://{pod.address}"))
             for connection in [each for each in self.connections if each.pod.is_gone]:
-                connection.abort()
+                if not connection.pod.is_silent or self.fleet.at(connection.pod.address):
+                    connection.abort()
+            await asyncio.sleep(0.05)
 
     def ask(self, tokens: int, is_stream: bool = True, prompt_tokens: int = ORDINARY_PROMPT, **headers: str) -> Client:
-        client, headers["x-client"] = Client(tokens, is_stream), str(len(self.clients))
+        client, headers["x-client"] = Client(tokens, is_stream, self.fleet.loop.now), str(len(self.clients))
         self.clients.append(client)
         params = {"max_new_tokens": tokens, "temperature": 0, "sampling_seed": len(self.clients)}
         body = {"input_ids": [0] * prompt_tokens, "sampling_params": params, "stream": is_stream}
@@ -174,15 +220,27 @@ class RoutedFleet:
         self.fleet.poisons[POISON_PROMPT] = poison
         return self.ask(1000, is_stream, POISON_PROMPT, **headers)
 
+    async def route(self, request: ClientRequest, _: Pod | None) -> str:
+        """`Fleet.route`."""
+        client = self.ask(request.tokens, request.is_stream, request.prompt_tokens)
+        client.victims = request.victims
+        try:
+            await client.exchange.end(timeout=None)
+        finally:
+            client.exchange.left.set()
+        if b'"error"' in client.exchange.body:
+            return client.exchange.body.rpartition(b'"error"')[2].decode()
+        self.fleet.check(client.is_right, "a response has other tokens")
+        return ""
+
     async def finish(self) -> None:
         await self.fleet.until(lambda: all(each.exchange.task.done() for each in self.clients), "all requests end")
 
 
 @asynccontextmanager
-async def _routed(fleet: Fleet, pods: int) -> AsyncIterator[RoutedFleet]:
+async def _routed(fleet: Fleet, policy: str) -> AsyncIterator[RoutedFleet]:
     routed = RoutedFleet(fleet)
-    urls = [f"http://{pod.address}" for pod in await fleet.start(pods)]
-    fleet.spawn(routed.follow_exits())
+    fleet.route = routed.route
 
     async def connect(http: WorkerHttp, *_: object) -> ServerConnection:
         return routed.connect(http)
@@ -191,15 +249,26 @@ async def _routed(fleet: Fleet, pods: int) -> AsyncIterator[RoutedFleet]:
         routed.connect(http).close()
 
     with patch.multiple(WorkerHttp, connect=connect, touch=touch):
-        async with router(*urls, policy="round_robin", hang_timeout=HANG_TIMEOUT_S) as routed.router:
+        async with router(policy=policy, hang_timeout=HANG_TIMEOUT_S) as routed.router:
+            following = fleet.spawn(routed.follow_pods())
+            try:
+                yield routed
+            finally:
+                following.cancel()
+
+
+def play_routed(
+    scenario: Callable[[RoutedFleet], Awaitable[None]],
+    pods: int,
+    seed: int = 0,
+    has_siblings: bool = True,
+    policy: str = "round_robin",
+) -> Result:
+    async def with_router(fleet: Fleet) -> None:
+        async with _routed(fleet, policy) as routed:
+            await fleet.start(pods)
             await routed.router.until_serving(pods)
             await asyncio.sleep(2)  # for the first sibling reports
-            yield routed
-
-
-def play_routed(scenario: Callable[[RoutedFleet], Awaitable[None]], pods: int, seed: int = 0) -> None:
-    async def with_router(fleet: Fleet) -> None:
-        async with _routed(fleet, pods) as routed:
             await scenario(routed)
 
-    play_fleet(with_router, seed)
+    return play_fleet(with_router, seed, has_siblings=has_siblings)

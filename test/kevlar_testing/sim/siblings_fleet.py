@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from kevlar_testing.event_loops import VirtualLoop, run_virtual
-from kevlar_testing.sim.controllers_replica import LARGEST, Poison
+from kevlar_testing.sim.controllers_replica import LARGEST, Job, Poison
 from kevlar_testing.sim.controllers_world import HANG_TIMEOUT_S
 from kevlar_testing.sim.load_scheduler import Engine
 from kevlar_testing.sim.siblings_network import Network
@@ -73,6 +73,8 @@ class ClientRequest:
     loans: int = 0
     #: the pods that it has taken down, and the borrower of the first one that was a lender
     victims: list[Pod] = field(default_factory=list)
+    #: each job that has generated tokens for it, with its replica's pod
+    runs: dict[Job, Pod] = field(default_factory=dict)
     home: Pod | None = None
     borrower: Pod | None = None
     #: whether it has been at a pod without a healthy replica, and at one that ran lent requests
@@ -113,6 +115,8 @@ class Fleet:
         self.random = random.Random(seed)
         self._arrivals = random.Random(f"arrivals {seed}")
         self.router = router
+        #: Serves a request, at the given pod if it can, and returns the kind of its error. `routed_pods` replaces it.
+        self.route: Callable[[ClientRequest, Pod | None], Awaitable[str]] = self._route
         self.has_siblings = has_siblings
         self.engine = Engine(places=8, pool_tokens=100_000)
         #: how long a replica takes to restart, and that of a new pod to start
@@ -131,6 +135,8 @@ class Fleet:
         #: by the length of their prompts
         self.poisons: dict[int, Poison] = {}
         self.coverage: Counter[str] = Counter()
+        #: when a pod has lost its replica, has stalled, or has been told to stop
+        self.faults: list[tuple[float, Pod]] = []
         #: the addresses of the ready pods in each of the last seconds
         self._ready: deque[list[str]] = deque(maxlen=max(NAME_DELAY_S, router.delay_s))
         self._by_address: dict[str, Pod] = {}
@@ -239,7 +245,7 @@ class Fleet:
             self.send(request, leaves_after_s=draw.uniform(0, 8) if draw.random() < 0.03 else None)
 
     async def _ask(self, request: ClientRequest, pod: Pod | None) -> None:
-        request.error = await self._route(request, pod)
+        request.error = await self.route(request, pod)
         request.on_progress(self.loop.now)
 
     async def _route(self, request: ClientRequest, first: Pod | None) -> str:
@@ -295,6 +301,10 @@ class Fleet:
         if was_lent and not may_be_retried:
             request.borrower = request.home
         request.victims.append(pod)
+        self.on_fault(pod)
+
+    def on_fault(self, pod: Pod) -> None:
+        self.faults.append((self.loop.now, pod))
 
     async def finish(self) -> Result:
         await self.until(lambda: all(task.done() for task in self._clients.values()), "all requests end")

@@ -25,7 +25,7 @@ from sglang_kevlar.core.in_flight import Call
 from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import Event, GroupReady
 from sglang_kevlar.http_common import connections
-from sglang_kevlar.http_common.graceful_shutdown import GracefulShutdown
+from sglang_kevlar.http_common.graceful_shutdown import SHUTTING_DOWN, GracefulShutdown
 from sglang_kevlar.server.fleet import FleetPlugin
 from sglang_kevlar.server.outcome import SCOPE_KEY, RequestOutcome
 from sglang_kevlar.server.output_processor import SKIPPED_RID
@@ -65,6 +65,11 @@ class Siblings(SiblingsPlugin):
         self._source = self.source = SiblingGroups(pod.args, pod.actor.on_event, dial, BorrowerMessages())
         self.attach(pod.frontend)
         self.lender = self._lender
+        self._pod = pod
+
+    def begin_drain(self) -> None:
+        super().begin_drain()
+        self._pod.fleet.network.close_borrowers_of(self._pod)
 
 
 class Freezer(RequestHooks):
@@ -89,6 +94,8 @@ class Pod(ControllersWorld):
         self.restart_s = lambda: fleet.restart_s
         self._is_broken = is_broken
         self.is_gone = False
+        #: whether it has gone with its node
+        self.is_silent = False
         self.is_unpaused = asyncio.Event()
         self.is_unpaused.set()
         self.frontend_frozen_until = 0.0
@@ -198,8 +205,9 @@ class Pod(ControllersWorld):
         await self._fleet_plugin.admit_call(None if is_warm_up else SimpleNamespace(scope={SCOPE_KEY: outcome}))
         await self.is_unpaused.wait()
         await self.frontend_runs()
-        if self.is_gone or self.is_terminating:
-            outcome.fail(DISCONNECTED)
+        is_admitted = self.siblings is not None and self.siblings.admits_during_drain(headers)
+        if self.is_gone or (self.is_terminating and not is_admitted):
+            outcome.fail(DISCONNECTED if self.is_gone else SHUTTING_DOWN)
             return outcome
         self.submitted += 1
         response.tokens = {f"r{request.number}.{self.submitted}.{copy}": [] for copy in range(request.copies)}
@@ -305,16 +313,9 @@ class Pod(ControllersWorld):
     async def terminate(self) -> None:
         """SIGTERM."""
         self.manager.gracefully_exit = True
-
-        def begin_drain() -> None:
-            if self.siblings is not None:
-                self.siblings.begin_drain()
-                self.fleet.network.close_borrowers_of(self)
-
-        links = SimpleNamespace(begin_drain=begin_drain, count_draining=int, release_requests=tuple, end_drain=_nothing)
         shutdown = GracefulShutdown(
             self.actor,
-            [links],
+            [] if self.siblings is None else [self.siblings],
             generating=lambda: len(self._responses),
             seconds=None,
             is_paused=lambda: self.manager.is_pause,
@@ -329,6 +330,7 @@ class Pod(ControllersWorld):
         if self.is_gone:
             return
         self.is_gone = True
+        self.is_silent = is_silent
         self._running.cancel()
         self._warm_up.cancel()
         self.actor.close()

@@ -122,8 +122,11 @@ class PodReplica(Replica):
             job.generated += 1
             job.decode_steps += not is_prefill
             text, job.sent = "x" * (job.generated - job.sent), job.generated
-            stops_at = None if "canary" in job.message.rid else self.world.fleet.requests[number].tokens
-            ends = stops_at, job.message.sampling_params.max_new_tokens
+            ends = [job.message.sampling_params.max_new_tokens]
+            if "canary" not in job.message.rid:
+                request = self.world.fleet.requests[number]
+                request.runs[job] = self.world
+                ends.append(request.tokens)
             if has_ended := job.generated in ends:
                 self.running.remove(job)
             rows.append((job.message.rid, [token], text, _STOP if has_ended else None))
