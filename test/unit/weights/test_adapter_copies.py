@@ -48,8 +48,9 @@ def test_a_portable_id_stands_for_the_name_and_the_files_and_gets_no_others(tmp_
     assert adapter_copies.adapter_identity("none", lora_id) == host(tmp_path).files("id", str(source), None).digest
     (source / WEIGHTS).write_text("step 2")
     assert lora_id != portable_id("a", str(source))
-    with pytest.raises(AdapterUnavailableError, match="differ"):
-        host(tmp_path).files(lora_id, str(source), None)
+    for expected in (None, host(tmp_path).files("next id", str(source), None).digest):
+        with pytest.raises(AdapterUnavailableError, match="differ"):
+            host(tmp_path).files(lora_id, str(source), expected)
 
 
 def test_a_new_host_accepts_only_unchanged_files_and_names_the_cause(tmp_path, source):

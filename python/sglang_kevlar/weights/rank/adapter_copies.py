@@ -73,8 +73,10 @@ class AdapterCopies:
         copy = self._copies / _name(lora_id)
         # Exists if the adapter was loaded without a copy. No frontend knows the digest of a --lora-paths adapter.
         record = copy.with_suffix(f".{_DIGEST}")
+        if of_id := _digest_in(lora_id):
+            _check_digest(path, of_id, expected)
         with _reading(path):
-            expected = expected or _digest_in(lora_id) or (record.read_text() if record.exists() else None)
+            expected = expected or of_id or (record.read_text() if record.exists() else None)
             source = copy if copy.exists() else _folder_of(path)
             if source != copy:
                 size = sum(size for size, _ in _stamps(source))
