@@ -42,5 +42,8 @@ def test_each_copy_goes_to_another_node_of_its_zone(models: Path, tmp_path: Path
         assert 'sglang_kevlar_group_host{group="0",host="three"} 1.0' in alone.get("/metrics").text
         states = [pod.server.status()["siblings"]["protection"] for pod in pods]
         assert states == ["protected", "protected", "protected", "no_kv_holder"]
+        alone.wait(lambda _: "KV cache is not protected" in alone.log.read_text(), "the line on its protection", 60)
+        assert "This server is protected" not in alone.log.read_text()
+        alone.wait(lambda _: "This server is protected" in pods[0].log.read_text(), "the first pod's line", 60)
         pods[3].kill_rank()
         assert alone.wait(lambda status: status["failovers"], "a failover", 60)["failovers"][0]["host"] == "three"

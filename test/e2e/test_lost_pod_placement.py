@@ -110,7 +110,8 @@ def recomputed_at_loss(fleet: PodFleet, pod: int, sig: signal.Signals, requests:
 
 def test_requests_and_next_turns_find_their_kv_through_two_losses(models: Path, tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
-        fleet = stack.enter_context(running_fleet(models / "llama-f32", tmp_path, "--max-total-tokens", "131072"))
+        flags = ("--max-total-tokens", "131072", "--uvicorn-access-log-exclude-prefixes=/metrics")  # logs the polls
+        fleet = stack.enter_context(running_fleet(models / "llama-f32", tmp_path, *flags))
         urls = [pod.url for pod in fleet.pods]
         second = stack.enter_context(Server(None, tmp_path / "second.log", *RELAY_MODE, behind=urls))
         in_token_mode = stack.enter_context(Server(None, tmp_path / "token.log", "--router-mode", "token", behind=urls))

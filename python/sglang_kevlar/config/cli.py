@@ -42,6 +42,7 @@ HELP = command_help.CommandHelp(
         "--reasoning-parser NAME": "Parser for the model's reasoning.",
         "--tool-call-parser NAME": "Parser for the model's tool calls.",
         "--enable-metrics": "Serve Prometheus metrics at /metrics.",
+        "--siblings HOST:PORT,...": "Identical servers that cover for each other.",
         "--listen HOST:PORT": "Address at which replicas on other hosts join.",
         "--config FILE": "Read flags from a YAML file.",
         "--stock": "Run SGLang's own server, without failover.",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import logging
 import re
 import socket
 import ssl
@@ -42,7 +43,7 @@ from sglang_kevlar.siblings.lender import Lender
 from sglang_kevlar.siblings.lent_requests import LentRequests
 from sglang_kevlar.siblings.locations import Location
 from sglang_kevlar.siblings.outputs import BorrowerMessages, LentOutputs
-from sglang_kevlar.siblings.protection import Protection, protection_of
+from sglang_kevlar.siblings.protection import Protection, SettledLines, describe, protection_of
 from sglang_kevlar.siblings.protocol import DiscardKv, KeyKind
 from sglang_kevlar.siblings.route import LendingRoute, Links
 from sglang_kevlar.siblings.router_report import (
@@ -56,6 +57,8 @@ from sglang_kevlar.siblings.source import Sibling, SiblingGroups
 from sglang_kevlar.upstream import contract
 from sglang_kevlar.weights.adapter_replay import ADAPTER_CHANGES
 from sglang_kevlar.weights.server_plugin import WeightsPlugin
+
+logger = logging.getLogger(__name__)
 
 #: Lending stays suspended for this long, unless the first frontend renews that. It does at the second interval.
 SUSPENSION_S, RENEWAL_INTERVAL_S = 3.0, 1.0
@@ -81,6 +84,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         #: the wire ids of handed-back requests that a replica may still be running
         self._ending: set[str] = set()
         self._has_ended = asyncio.Event()
+        self._protection_lines = SettledLines()
 
     # ---- construction ----------------------------------------------------------------------------------------------
 
@@ -215,6 +219,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
                 self._has_ended.set()
 
     async def poll(self) -> None:
+        self._log_protection()
         if 0 < self._recalled_until <= clock.monotonic():
             self._recalled_until = 0.0
             async with self._failover.lock:
@@ -270,6 +275,22 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             shares_kv=self._exchanges_kv(),
             kv_holder=next((location for group, location in locations.items() if group in holders), None),
         )
+
+    def _log_protection(self) -> None:
+        manager, groups = self._frontend.manager, self._failover.groups
+        if manager.server_status == ServerStatus.Starting or manager.gracefully_exit:
+            return
+        protection = self._protection()
+        holders = set(map(groups.shadow_holder, groups.channels))
+        names = (sibling.name for sibling in self._source.linked() if sibling.id in holders)
+        if protection == "no_sibling":
+            reason = self._why_not_borrow() or "no sibling can run its requests, and `ctl status` says why"
+        else:
+            reason = self._why_no_kv_holder()
+        line = describe(protection, next(names, "another replica"), reason)
+        if self._protection_lines.is_due(line, clock.monotonic()):
+            is_as_configured = protection in ("protected", "kv_not_shared")
+            logger.log(logging.INFO if is_as_configured else logging.WARNING, "%s", line)
 
     def update_metrics(self) -> None:
         metrics = self._frontend.metrics

@@ -117,6 +117,18 @@ def _start(wanted: str, module: str, given: Sequence[str]) -> None:
         warn_of_no_failover("router", f"{REPLACE}=auto replaces only servers", "set it to 1 in this container")
 
 
+def warn_if_ignored() -> None:
+    """Warn if SGLang's command runs although the variable asks for us, because no image has installed the hook."""
+    is_wanted = os.environ.get(REPLACE) in ("1", "auto")
+    has_hook = replace.cache_info().currsize > 0
+    is_module = SERVER in sys.orig_argv
+    # SGLang's child processes inherit sys.argv, but not sys.orig_argv.
+    is_script = [PurePath(word).name for word in sys.orig_argv[1:3]] == ["sglang", "serve"]
+    if is_wanted and not has_hook and (is_module or is_script) and _serves_with_sglang(sys.orig_argv):
+        remedy = f"run python -m {_REPLACEMENTS[SERVER]}"
+        warn_of_no_failover("server", f"{REPLACE} works only in SGLang-Kevlar's images", remedy)
+
+
 @functools.cache  # in a virtual environment, Python runs each .pth file twice
 def replace() -> None:
     """Exec SGLang-Kevlar if this process was started as SGLang's server or router, and the variable asks for that."""

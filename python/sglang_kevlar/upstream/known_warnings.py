@@ -8,6 +8,7 @@ import warnings
 #: prefixes of the suppressed Python warnings
 _WARNINGS = (
     "ORJSONResponse is deprecated",  # SGLang's endpoints use it
+    "Duplicate Operation ID",  # of each SGLang route with several methods, when a router reads /openapi.json
     "When constructing TokenizerInfo from a huggingface tokenizer",  # xgrammar finds the stop tokens by itself
     "Warning only once for all operators",  # `sglang_cpu` overrides torch operators on purpose
 )

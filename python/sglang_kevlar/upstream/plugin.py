@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
 import sglang_cpu
-from sglang_kevlar.upstream import contract, patches, remote_code
+from sglang_kevlar.upstream import command, contract, patches, remote_code
 from sglang_kevlar.upstream.releases import UpstreamMismatchError, how_to_install
 
 if TYPE_CHECKING:
@@ -67,6 +67,7 @@ def register() -> None:
 
             metrics_files.install()
     else:
+        command.warn_if_ignored()
         _keep_h11()
 
 

@@ -71,6 +71,9 @@ class Siblings(SiblingsPlugin):
         super().begin_drain()
         self._pod.fleet.network.close_borrowers_of(self._pod)
 
+    def _log_protection(self) -> None:
+        """It decides nothing, and would cost time in each poll of each pod."""
+
 
 class Freezer(RequestHooks):
     """Stops the actor's loop while its frontend is frozen."""

@@ -15,7 +15,7 @@ from sglang_kevlar.core.init_info import RESOLVED_FLAGS
 from sglang_kevlar.ctl import tables
 from sglang_kevlar.siblings.kv_holders import KvHolders
 from sglang_kevlar.siblings.locations import Location
-from sglang_kevlar.siblings.protection import protection_of
+from sglang_kevlar.siblings.protection import SettledLines, describe, protection_of
 from sglang_kevlar.siblings.protocol import Offer, Replica
 from sglang_kevlar.siblings.server_plugin import SiblingsPlugin
 
@@ -80,3 +80,15 @@ async def test_status_and_log_name_the_settings_in_which_a_siblings_kv_differs(i
 def test_a_pod_is_protected_only_with_a_lender_and_its_kv_on_another_node(change, expected) -> None:
     facts = {"has_replica": True, "has_lender": True, "shares_kv": True, "kv_holder": Location("two")}
     assert protection_of(Location("one"), **facts | change) == expected
+
+
+def test_each_lasting_change_of_protection_is_logged_once() -> None:
+    """One state for each second: a start, a change of holders, and the loss of all siblings."""
+    protected_by_a, protected_by_b = (describe("protected", holder, "") for holder in ("a:1", "b:1"))
+    between = describe("no_kv_holder", "", "the store of b:1 takes no KV")
+    alone = describe("no_sibling", "", "it is paused")
+    lines = [describe("no_replica", "", "")] * 9 + [protected_by_a] * 9 + [between] + [protected_by_b] * 9 + [alone] * 9
+    settled = SettledLines()
+    logged = [line for now, line in enumerate(lines) if settled.is_due(line, now)]
+    assert logged == [protected_by_a, protected_by_b, alone]
+    assert "b:1 holds" in protected_by_b and "not protected: it is paused" in alone

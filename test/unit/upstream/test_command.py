@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 import subprocess
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from sglang_kevlar.config.api_keys import KEY_ENVIRONMENTS, SERVER_KEYS
+from sglang_kevlar.upstream import command
 from sglang_kevlar.upstream.command import REPLACE, flags
 
 REPOSITORY = Path(__file__).parents[3]
@@ -28,6 +30,27 @@ FAKES = {
     "sglang_kevlar/runtime/stock.py": "import sys; print('upstream with keys', sys.argv[1:])",
     "sglang_kevlar/upstream/__init__.py": "",
 }
+
+
+@pytest.mark.parametrize(
+    ("words", "value", "has_hook", "warns"),
+    [
+        ("-m sglang.launch_server", "auto", False, True),
+        ("/bin/sglang serve M", "1", False, True),
+        ("-m sglang.launch_server", "auto", True, False),
+        ("-m sglang.launch_server", "0", False, False),
+        ("/bin/sglang serve M --model-type kevlar", "1", False, False),
+        ("-m sglang_kevlar.runtime.stock", "1", False, False),
+    ],
+)
+def test_the_variable_is_not_ignored_silently_outside_our_images(words, value, has_hook, warns, monkeypatch, capsys):
+    monkeypatch.setattr(command, "replace", functools.cache(lambda: None))
+    if has_hook:
+        command.replace()
+    monkeypatch.setattr(sys, "orig_argv", ["python3", *words.split()])
+    monkeypatch.setenv(REPLACE, value)
+    command.warn_if_ignored()
+    assert ("works only in SGLang-Kevlar's images" in capsys.readouterr().err) == warns
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,9 @@ from collections.abc import Callable, Sequence
 
 from sglang_kevlar.core import clock
 
-#: the time between two lines
+#: The time between two lines is half of the time so far, within these bounds.
 LOG_INTERVAL_S = 10.0
+MAX_LOG_INTERVAL_S = 60.0
 
 
 class StartupProgress:
@@ -29,5 +30,6 @@ class StartupProgress:
         if not late:
             self.due = float("inf")
         elif now >= self.due:
-            self.due = now + LOG_INTERVAL_S
-            self._log(f"not ready after {now - self._began:.0f} s: {', '.join(late)}")
+            elapsed_s = now - self._began
+            self.due = now + min(max(LOG_INTERVAL_S, elapsed_s / 2), MAX_LOG_INTERVAL_S)
+            self._log(f"not ready after {elapsed_s:.0f} s: {', '.join(late)}")
