@@ -130,7 +130,7 @@ def stable_repr(value: object, sort_keys: bool = False) -> str:
 
 
 def _with_sorted_keys(texts: Mapping[str, str]) -> dict[str, str]:
-    """Sort the dictionaries in each `stable_repr`. They travel unsorted, as servers before 0.6.0 expect."""
+    """Sort the dictionaries in each `stable_repr`. They travel unsorted, as earlier versions expect."""
     found = dict(texts)
     for name, text in texts.items():
         if text.startswith(("{", "[")):
