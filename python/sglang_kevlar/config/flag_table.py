@@ -597,7 +597,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
     worker_admin_api_key: Annotated[
         str | None,
         Flag(
-            "The external workers' --admin-api-key, sent with /flush_cache and /abort_request, which then need an "
+            "The external workers' --admin-api-key, sent with admin calls such as /flush_cache, which then need an "
             "admin; or SGLANG_KEVLAR_WORKER_ADMIN_API_KEY. Default: each worker's API key.",
             address_flags.usable_key,
             metavar="KEY",

@@ -274,6 +274,8 @@ class Paths:
         self.has_changes = f"{self.changes}.any"
         #: Directory with copies of the LoRA adapters that this host's ranks have loaded.
         self.adapters = f"{run_dir}/adapters"
+        #: The adapters that the server reports to routers (`weights.served_adapters`).
+        self.served_adapters = f"{run_dir}/served_adapters.json"
         #: Directory with the commit of each name on the Hub (`upstream.hub`).
         self.hub = f"{run_dir}/hub"
         #: Directory with the launch's copy of the model's files, except for the weights (`upstream.model_files`).

@@ -33,7 +33,7 @@ from sglang_kevlar.core.queue_rules import DISPLACED, NEVER_QUEUED, QUEUE_FULL, 
 from sglang_kevlar.core.routing import role_for
 from sglang_kevlar.core.settings import FailoverSettings
 from sglang_kevlar.core.trials import MAX_QUEUED_TRIAL_S, SuspectTrials
-from sglang_kevlar.core.waiting import WaitingRequests
+from sglang_kevlar.core.waiting import WaitingRequests, adapter_unloaded
 from sglang_kevlar.core.weights_identity import Match
 from sglang_kevlar.core.weights_name import WeightsName
 
@@ -157,6 +157,8 @@ class Dispatcher(Generic[RequestT]):
             self._dispatch(request, entry.bound_to)
         elif pinned_group is not None and pinned_group in self.groups.router.groups:
             self._dispatch(request, pinned_group)
+        elif self.eligibility.is_adapter_unloaded(request):
+            self._refuse_soon(request, adapter_unloaded(request))
         elif self._is_shed(request):
             self._refuse_soon(request, QUEUE_FULL)
         else:
@@ -378,6 +380,10 @@ class Dispatcher(Generic[RequestT]):
         if self.groups.update_limits(self.waiting.queue.timeout_s):
             self.waiting.requeue([held.rid for held in self.waiting])
 
+    def follow_adapters(self) -> None:
+        """Queue the held requests anew, because other groups may have their adapters now. `poll` dispatches them."""
+        self.waiting.requeue([held.rid for held in self.waiting if self.in_flight[held.rid].adapter is not None])
+
     def pump(self) -> None:
         """Dispatch the waiting requests that may go. Many are dispatched in portions."""
         if len(self.waiting) and not self._pumping and self._pump_some():
@@ -431,6 +437,7 @@ class Dispatcher(Generic[RequestT]):
             self._hold_accepted(self.in_flight[request.entry.rid])
         self._refuse_in_portions(self.waiting.take_streams_without_weights())
         self._refuse_in_portions(self.waiting.take_without_version())
+        self._refuse_in_portions(self.waiting.take_without_adapter())
         self.pump()
         self._apply_waiting_timeout()
         if not self._pumping:

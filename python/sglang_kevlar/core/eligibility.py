@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.adapter_holders import holders_of
+from sglang_kevlar.core.adapter_holders import Absence
 from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.context_limits import ContextNeed, with_context
@@ -38,7 +38,8 @@ class Eligibility:
     def is_served(self, request: InFlight) -> bool:
         """Whether a serving or a borrowed group has the weights for this request, and fits it."""
         needs_certain_weights = request.delivered_tokens or request.constraint is not None
-        is_particular = needs_certain_weights or self.adapter_holders(request) or self.needs_second_opinion(request)
+        needs_certain_group = self.adapter_holders(request) is not None or self.needs_second_opinion(request)
+        is_particular = needs_certain_weights or needs_certain_group
         if self.groups.limits.steps or is_particular:
             return bool(self._fitting(request))
         return self.groups.router.any_serves(self.weights_for(request.entry)) or bool(self.borrowable(request))
@@ -115,13 +116,26 @@ class Eligibility:
         """Whether a request that is on no group may get its whole response from other weights."""
         return _is_unbound(request) and (not request.entry.delivered or request.may_start_again)
 
-    def adapter_holders(self, request: InFlight) -> frozenset[int]:
+    def adapter_holders(self, request: InFlight) -> frozenset[int] | None:
         """The external workers that have the request's adapter, and serve or are only suspect. No other group gets the
-        request, unless there are none."""
-        if (adapter := request.adapter) is None:
-            return frozenset()
-        having = (each.lifecycle for each in self.groups.channels.values() if adapter in each.lifecycle.adapters)
-        return frozenset(holders_of(adapter, {each.group: each.adapters for each in having if _may_serve(each)}))
+        request. None if any group may."""
+        if request.adapter is None:
+            return None
+        lifecycles = (channel.lifecycle for channel in self.groups.channels.values())
+        return self._holders_among(request.adapter, filter(_may_serve, lifecycles))
+
+    def is_adapter_unloaded(self, request: InFlight) -> bool:
+        """Whether the request's adapter is known to be gone, so that a wait would be in vain."""
+        return request.adapter is not None and self._absence(request.adapter) is Absence.UNLOADED
+
+    def _holders_among(self, adapter: str, lifecycles: Iterable[GroupLifecycle]) -> frozenset[int] | None:
+        known = {each.group: each.adapters for each in lifecycles}
+        holders = self.groups.worker_groups.adapters.holders(adapter, known)
+        return frozenset(holders) if holders or self._absence(adapter) is not Absence.UNKNOWN else None
+
+    def _absence(self, adapter: str) -> Absence:
+        connected = (channel.lifecycle.adapters for channel in self.groups.channels.values())
+        return self.groups.worker_groups.adapters.absence(adapter, connected, clock.monotonic())
 
     def size_class(self, request: InFlight) -> Hashable:
         """Equal for requests that fit the same groups."""
@@ -134,7 +148,7 @@ class Eligibility:
             return borrowable
         limits = self.groups.limits
         loads = _with_its_weights(request, self.groups.router.with_weights(self.weights_for(request.entry)))
-        if holders := self.adapter_holders(request):
+        if (holders := self.adapter_holders(request)) is not None:
             loads = {group: load for group, load in loads.items() if group in holders}
         if limits.steps:
             loads = limits.candidates(self._context_need(request), loads)
@@ -174,17 +188,21 @@ class Eligibility:
             loads = self.without_doubtful_weights(request, loads)
         if request.refused_by:
             loads = {group: load for group, load in loads.items() if load.lifecycle not in request.refused_by}
-        adapter = request.adapter
-        if adapter is not None and adapter in self._channel_of(request).lifecycle.adapters:
-            # A group that leaves still shows which files are the present ones.
-            holders = holders_of(
-                adapter, {each.group: each.lifecycle.adapters for each in self.groups.channels.values()}
-            )
-            loads = {group: load for group, load in loads.items() if group in holders}
+        loads = self._with_its_adapter(request, loads)
         if not self.groups.limits.steps:
             return loads
         source = self._channel_of(request).lifecycle
         return with_context(min(self._context_need(request).preferred, source.max_context_tokens), loads)
+
+    def _with_its_adapter(self, request: InFlight, loads: Loads) -> Loads:
+        if request.adapter is None:
+            return loads
+        # A group that leaves still shows which files are the present ones.
+        holders = self._holders_among(request.adapter, (each.lifecycle for each in self.groups.channels.values()))
+        if holders is None:
+            return loads
+        runs_replaced_files = request.entry.had_token and request.attempt.group not in holders
+        return {} if runs_replaced_files else {group: load for group, load in loads.items() if group in holders}
 
     def without_doubtful_weights(self, request: InFlight, loads: Loads) -> Loads:
         """Those of ``loads`` that are known to have a stream's weights and adapter files; all, if it cannot finish on

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.adapter_holders import KnownAdapter
+from sglang_kevlar.core.adapter_holders import AdapterState, KnownAdapter
 from sglang_kevlar.core.batch_sizes import BatchRules
 from sglang_kevlar.core.causes import STALL_SYMPTOMS, Suspicion, Symptom
 from sglang_kevlar.core.failure_detection import EpochWatch
@@ -113,6 +113,8 @@ class GroupLifecycle:
         self.gpu_name = ""
         #: the LoRA adapters that an external worker has listed; empty for other groups, which all have the same
         self.adapters: dict[str, KnownAdapter] = {}
+        #: stands for the worker's reply from which `adapters` was read; None once a request has contradicted it
+        self.adapters_source: object = None
         #: None in the configured layout
         self.reduced: ReducedLayout | None = None
         #: the optional features that are switched off (`core.feature_switches`)
@@ -180,6 +182,12 @@ class GroupLifecycle:
         if self.weights == CHANGING or self.awaits_weights_id:
             return CHANGING
         return WeightsName(f"{self.weights} {self.identity.fingerprint}".rstrip())
+
+    def note_missing_adapter(self, name: str) -> None:
+        """The group has refused a request for this adapter. The next poll shows whether it has the adapter again."""
+        if name in self.adapters and self.adapters[name].is_served:
+            self.adapters[name] = self.adapters[name]._replace(state=AdapterState.MISSING)
+            self.adapters_source = None
 
     def worn_s(self, now: float) -> float:
         """For how much longer a failure of its ranks may be due to their reset."""

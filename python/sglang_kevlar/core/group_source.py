@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.adapter_holders import FleetAdapters
 from sglang_kevlar.core.faults import Fault, Step
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_limits import UNLIMITED
@@ -204,6 +205,8 @@ class GroupSource:
 
     #: `KnownGroup.is_borrowed` of all its groups
     is_borrowed = False
+    #: None unless its groups may differ in their LoRA adapters
+    adapters: FleetAdapters | None = None
 
     def __init__(self, table: GroupTable[Any], on_event: Callable[[Event], None]) -> None:
         self.table = table

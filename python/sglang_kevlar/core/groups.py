@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Sequence
 from typing import Any
 
+from sglang_kevlar.core.adapter_holders import FleetAdapters
 from sglang_kevlar.core.group_lifecycle import KnownGroup
 from sglang_kevlar.core.group_source import Channel, GroupSource
 from sglang_kevlar.core.membership import GroupReady
@@ -19,6 +20,7 @@ class WorkerGroups:
     def __init__(self, sources: Sequence[GroupSource]) -> None:
         self.sources = [source for source in sources if not source.is_borrowed]
         self._all_sources = sources
+        self.adapters = next((source.adapters for source in sources if source.adapters is not None), FleetAdapters())
 
     def start(self) -> None:
         for source in self._all_sources:

@@ -20,9 +20,11 @@ from http import HTTPStatus
 from typing import Any
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.adapter_holders import without_other_adapters
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
-from sglang_kevlar.core.faults import RETURNABLE_ABORT, AttemptBudget, Fault, FaultKind, Situation, Step
+from sglang_kevlar.core.failure import Failure
+from sglang_kevlar.core.faults import RETURNABLE_ABORT, AttemptBudget, Decision, Fault, FaultKind, Situation, Step
 from sglang_kevlar.core.finish_reasons import Reason, is_internal_error, is_non_finite
 from sglang_kevlar.core.group_limits import PROMPT_MARGIN_TOKENS
 from sglang_kevlar.core.groups import WorkerGroups
@@ -75,13 +77,15 @@ class Retries:
         has_followed_update = self.aborts.follow_update(request)
         if fault.kind is FaultKind.UPDATED and has_followed_update:
             return Step.RESEND
-        if fault.kind is FaultKind.NO_ADAPTER:
-            self.groups.channel(attempt.group).lifecycle.adapters.pop(request.adapter or "", None)
+        if fault.kind is FaultKind.NO_ADAPTER and self._on_missing_adapter(request):
+            return Step.END
         has_failed_over = entry.redirects > entry.uncounted_migrations
         if fault.may_be_overload and (request.delivered_tokens or has_failed_over):
             fault = replace(fault, kind=FaultKind.QUEUE_FULL)  # it waits, where a few quick retries would end it
         request.budget = request.budget or AttemptBudget()
         decision = request.budget.decide(fault, self._situation(request, attempt.group, fault), clock.monotonic())
+        if fault.kind is FaultKind.NO_ADAPTER and decision.step is Step.PASS_ON:
+            decision = _naming_no_other_adapter(fault)
         if decision.is_counted:
             dispatcher.journal.count_resend(entry)
             _log_retry(request, attempt.group if decision.group is None else decision.group, fault.message)
@@ -97,6 +101,20 @@ class Retries:
             return decision.step
         dispatcher.pump()
         return Step.END
+
+    def _on_missing_adapter(self, request: InFlight) -> bool:
+        """Returns whether the request is placed anew. It then waits if all workers are replacing the adapter."""
+        dispatcher, adapter = self.dispatcher, request.adapter or ""
+        self.groups.channel(request.attempt.group).lifecycle.note_missing_adapter(adapter)
+        has_attempts = dispatcher.journal.attempts_left(request.entry) > 0
+        may_try_again = has_attempts and dispatcher.eligibility.may_migrate(request)
+        if not (may_try_again and self.worker_groups.adapters.wants(adapter)):
+            return False
+        dispatcher.journal.count_resend(request.entry)
+        dispatcher.abort_attempt(request)
+        dispatcher.relocate(request, Cause.RETRY)
+        dispatcher.pump()
+        return True
 
     def _on_not_resumed(self, request: InFlight, fault: Fault) -> Step:
         groups_differ = fault.groups_differ or request.adapter is not None  # in its files, during a rollout
@@ -213,6 +231,12 @@ class Retries:
             self.worker_groups.on_internal_error(group, pending.attempt.epoch, request.fingerprint)
         evidence = f"Request {entry.rid!r} got NaN logits on worker group {group}, and none without cached KV"
         self.discards.request(pending.failed_at, evidence)
+
+
+def _naming_no_other_adapter(fault: Fault) -> Decision:
+    if (message := without_other_adapters(fault.message)) == fault.message:
+        return Decision(Step.PASS_ON)
+    return Decision(Step.END, failure=Failure(HTTPStatus.BAD_REQUEST.value, message, "invalid"))
 
 
 def _note_failure(request: InFlight, reason: Reason, tokens: array[int], is_settled: bool = False) -> None:

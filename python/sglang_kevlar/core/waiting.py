@@ -30,6 +30,11 @@ WEIGHTS_GONE = (
 VERSION_GONE = "no worker group serves the weight_version that it asks for any more; retry later"
 
 
+def adapter_unloaded(request: InFlight) -> Failure:
+    message = f"request {request.entry.rid}: the LoRA adapter {request.adapter!r} has been unloaded"
+    return Failure(500, message, "weights") if request.delivered_tokens else Failure(400, message, "invalid")
+
+
 class WaitReason(StrEnum):
     """The values are in the status, the metrics and the log."""
 
@@ -119,10 +124,11 @@ class WaitingRequests:
         entry = request.entry
         size_class, lenders = self._eligibility.size_class(request), self._groups.borrowing.queue_key(request)
         holders = self._eligibility.adapter_holders(request)
+        adapter = request.adapter if holders == frozenset() else holders  # one may come back without the others
         weights = entry.weights, request.needed_weights, request.constraint, "outdated_weights" in entry.marks
         may_start_again = bool(entry.delivered) and request.may_start_again
         suspicion = self._trials.standing(rid), self._trials.needs_canary(request)
-        return weights, may_start_again, size_class, lenders, holders, suspicion
+        return weights, may_start_again, size_class, lenders, adapter, suspicion
 
     # ---- which request may go ------------------------------------------------------------------------------------
 
@@ -206,7 +212,7 @@ class WaitingRequests:
         is_unmatched = self._eligibility.lacks_weights(request) or self._eligibility.lacks_version(request)
         has_weights = has_name and not is_unmatched
         holders = self._eligibility.adapter_holders(request)
-        lacks_adapter = bool(holders) and holders.isdisjoint(router.groups)
+        lacks_adapter = holders is not None and holders.isdisjoint(router.groups)
         return WaitReason.CONTEXT if has_weights and not lacks_adapter else WaitReason.WEIGHTS
 
     def _awaits_restart(self, request: InFlight) -> bool:
@@ -271,6 +277,8 @@ class WaitingRequests:
             waited = f"waited {timeout_s:g} s for a worker group to serve it"
             if self._eligibility.lacks_weights(request):
                 waited += f"; {WEIGHTS_GONE}"
+            elif self._eligibility.adapter_holders(request) == frozenset():
+                waited += f"; none has the LoRA adapter {request.adapter!r} now"
             elif self._groups.limits.steps and self._groups.router.any_serves():
                 waited += "; those with a KV cache large enough for it are starting or drained"
             yield request, Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER_S)
@@ -295,6 +303,16 @@ class WaitingRequests:
         while (held := self.queue.first(is_hopeless)) is not None:
             self.remove(held.rid)
             yield self._in_flight[held.rid], Failure(500, f"request {held.rid}: {WEIGHTS_GONE}", "weights")
+
+    def take_without_adapter(self) -> Iterator[tuple[InFlight, Failure]]:
+        """Remove the requests whose adapter has been unloaded."""
+
+        def is_hopeless(rid: str) -> bool:
+            return self._eligibility.is_adapter_unloaded(self._in_flight[rid])
+
+        while (held := self.queue.first(is_hopeless)) is not None:
+            self.remove(held.rid)
+            yield self._in_flight[held.rid], adapter_unloaded(self._in_flight[held.rid])
 
     def take_without_version(self) -> Iterator[tuple[InFlight, Failure]]:
         """Remove the requests whose constraint has accepted a group on their arrival, and accepts none any more."""

@@ -31,6 +31,7 @@ def format_groups(status: Json) -> str:
         lines += ["", "groups run different versions: " + ", ".join(_version(group) for group in status["groups"])]
     lines += _commits_and_replaced_weights(status)
     lines += _siblings(status.get("siblings"))
+    lines += _adapters(status.get("adapters", {}))
     if coverage := status.get("relay_resume"):
         lines += ["", _relay_resume(coverage)]
     if (update := status.get("weights")) is not None:
@@ -74,6 +75,21 @@ def _siblings(siblings: Json | None) -> list[str]:
     if reason := siblings.get("why_no_kv_holder"):
         lines.append(f"no sibling holds this server's KV: {_cell(reason, 200)}")
     return ["", *lines]
+
+
+def _adapters(adapters: Json) -> list[str]:
+    """Adapters that are on the same groups share a line."""
+    names_by_groups: dict[str, list[str]] = {}
+    for name, adapter in adapters.items():
+        names_by_groups.setdefault(", ".join(map(_cell, adapter["groups"])) or "none", []).append(name)
+    lines = [
+        f"LoRA adapters on groups {groups} ({len(names)}): {_cell(', '.join(names), 200)}"
+        for groups, names in names_by_groups.items()
+    ]
+    failures = [(group, name, why) for name, each in adapters.items() for group, why in each["errors"].items()]
+    for group, name, why in failures[:_FINDINGS_SHOWN]:
+        lines.append(f"group {_cell(group)} cannot load {_cell(name, 80)}: {_cell(why, 200)}")
+    return ["", *lines] if lines else []
 
 
 def _batch_limit(limit: Json) -> str:

@@ -75,7 +75,7 @@ _TO_READ = {
     handover.PATH: Need.CLIENT,  # a router may have no other key, and the call delays an exit as any request does
 }
 #: SGLang leaves these to clients unless it has an admin key. A router passes them on to all its workers.
-_BROADCAST_PATHS = ("/flush_cache", "/abort_request")
+_BROADCAST_PATHS = ("/flush_cache", "/abort_request", "/load_lora_adapter", "/unload_lora_adapter")
 
 
 class AdminRoutes:

@@ -23,14 +23,14 @@ from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.ticks import until_next
 from sglang_kevlar.http_common.access_log import shorten_stream_ids
-from sglang_kevlar.pod_protocol import handover
+from sglang_kevlar.pod_protocol import adapter_report, handover
 
 logger = logging.getLogger(__name__)
 
 #: key in the ASGI scope of a request that came through the admin port
 MARK = "kevlar.admin"
 #: Clients reconnect to a request with an Idempotency-Key, and our router knows only the clients' port.
-_CLIENT_PREFIXES = ("/kevlar/requests/", handover.PATH)
+_CLIENT_PREFIXES = ("/kevlar/requests/", handover.PATH, adapter_report.REPORT_PATH)
 _TLS = ("ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "ssl_keyfile_password")
 _ADMIN_PREFIXES = ("/kevlar", "/metrics", "/workers")
 

@@ -75,7 +75,7 @@ class RouterPlugin(ServerPlugin):
         self._manager, self._failover = frontend.manager, frontend.failover
         self._calls, self._metrics = frontend.calls, frontend.metrics
         self._workers.drainer = frontend.failover.drainer
-        failover, workers = frontend.failover, self._workers.table.groups
+        failover, workers = frontend.failover, self._workers
         self._relay = Relay(
             self._plan.kevlar, failover, workers, failover.events, failover.outputs.stalls, frontend.metrics
         )
@@ -89,6 +89,7 @@ class RouterPlugin(ServerPlugin):
         workers.on_other_model = partial(take_over, self._failover, compatibility, app)
         if not plan.kevlar.only_routes:
             return
+        manager.lora_registry.look_for = workers.adapter_sync.look_for
         workers.on_join, workers.on_change = compatibility.joins, compatibility.follow_workers
         if not plan.unread.all:
             compatibility.vocab_size = manager.model_config.vocab_size
@@ -114,7 +115,8 @@ class RouterPlugin(ServerPlugin):
         return finish_reason.pop(REFUSED_AT_ONCE, False) and self._plan.kevlar.only_routes
 
     def status(self) -> dict[str, Any]:
-        return {} if self._compatibility is None else self._compatibility.status(self._relay.modes)
+        modes = {} if self._compatibility is None else self._compatibility.status(self._relay.modes)
+        return modes | self._workers.adapter_sync.status()
 
     def update_metrics(self) -> None:
         self._workers.report_weights(self._metrics)

@@ -130,6 +130,8 @@ class ReplayingControlRequests(ControlRequests):
         self.rolling: _RollingUpdate | None = None
         #: see `KeptChangesHooks`
         self.kept_changes: Mapping[int, KeptChanges] = {}
+        #: what the files of the adapter that is being loaded must be; None if any will do
+        self.expected_adapter_digest: str | None = None
         #: called when an open update was rolled back, and with it the weight version that it had set
         self.on_rollback: Callable[[], None] = lambda: None
 
@@ -222,7 +224,8 @@ class ReplayingControlRequests(ControlRequests):
                 self._changes.save_groups()
         elif self._changes.is_change(request):
             if isinstance(request, ADAPTER_CHANGES):
-                request.rid = None  # a client may have set it (`weights.adapter_replay`)
+                # A client may have set it (`weights.adapter_replay`).
+                request.rid = self.expected_adapter_digest if isinstance(request, ADAPTER_LOADS) else None
             if not isinstance(request, REVERSIBLE_UPDATES):
                 for channel in self._groups.channels.values():
                     channel.lifecycle.has_all_updates &= (channel.group, channel.epoch) in channels

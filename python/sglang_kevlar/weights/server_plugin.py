@@ -23,6 +23,7 @@ from sglang_kevlar.weights.control_replay import ReplayingControlRequests
 from sglang_kevlar.weights.kept_changes import KeptChangesHooks
 from sglang_kevlar.weights.published import PublishedWeights
 from sglang_kevlar.weights.rank import adapter_copies
+from sglang_kevlar.weights.served_adapters import ServedAdapters
 from sglang_kevlar.weights.spanned_updates import SpannedUpdateHooks
 from sglang_kevlar.weights.update_lock import UpdateLock
 from sglang_kevlar.weights.update_log import UpdateLog
@@ -40,6 +41,8 @@ class WeightsPlugin(ServerPlugin):
         self._paths = paths
         #: None without --published-weights, and in all frontends but the first
         self._published: PublishedWeights | None = None
+        #: None without LoRA, and in a router
+        self._adapters: ServedAdapters | None = None
 
     def adapter_identity(self, lora_id: str) -> str | None:
         return adapter_copies.adapter_identity(self._paths.adapters, lora_id)
@@ -78,12 +81,16 @@ class WeightsPlugin(ServerPlugin):
         )
         self.admin = WeightsAdmin(self._plan, self._paths, frontend, self._control, self._changes)
         control_calls.install(manager, self.admin)
+        if manager.enable_lora and not self._plan.kevlar.only_routes:
+            self._adapters = ServedAdapters(self.admin, self._paths)
 
     def rollout(self) -> Rollout:
         return self.admin.rolling
 
     def add_routes(self, app: FastAPI) -> None:
         trainer_routes.install(app, self.admin, for_trainers=not self._plan.kevlar.only_routes)
+        if self._adapters is not None:
+            self._adapters.add_routes(app)
 
     def services(self) -> Sequence[Service]:
         if (folder := self._plan.kevlar.published_weights) is None or self._paths.frontend != 0:
@@ -96,11 +103,15 @@ class WeightsPlugin(ServerPlugin):
             logger.info("restoring the runtime updates of the previous frontend")
             await self.admin.take_over_changes()
             self.admin.manager.is_pause = self._changes.holds_new_requests
+        if self._adapters is not None:
+            self._adapters.restore()
 
     def check_call(self, obj: Any) -> None:
         control_guards.refuse_while_released(self._changes)
 
     async def admit_call(self, request: Request | None) -> CallConstraint | None:
+        if self._adapters is not None:
+            self._adapters.note_caller(request)
         versions = self.admin.policy_versions
         constraint = await versions.admit(request)
         return None if constraint is None or request is None else AdmittedCall(versions, constraint, request)

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from kevlar_testing.fakes.mock_adapters import ADMIN_PATHS, MockAdapters
 from sglang_kevlar.pod_protocol import handover
 from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD
 from sglang_kevlar.pod_protocol.outage import NO_REPLICA_FIELD
@@ -129,11 +130,14 @@ class StandIn:
         self._info |= {"enable_deterministic_inference": True, **info}
         if worker_type:
             self._info |= {"disaggregation_mode": worker_type, "disaggregation_bootstrap_port": 8998}
-        #: What was set at run time, and what a restart loses: fields of ``/model_info``, and the adapters' names.
+        #: the fields of ``/model_info`` that were set at run time, and that a restart loses
         self.updates: dict[str, str] = {}
-        self.adapters: set[str] = set()
-        #: those of `adapters` that are not listed, and are loaded again for a request (``_resolve_lora_path``)
-        self.evicted: set[str] = set()
+        #: For the next start: the digest of the adapter at each path, and whether it has our routes for adapters.
+        self.adapter_files: dict[str, str] = {}
+        self.reports_adapters = False
+        self.lora = MockAdapters(self.adapter_files, self.reports_adapters)
+        #: the digest of the adapter with which each request was served
+        self.adapters_used: list[str] = []
         #: whether KV transfers to this server stall
         self.unreached = False
         #: bodies of all requests to /generate, the tokens that were computed for prompts, and the ids that were aborted
@@ -202,9 +206,20 @@ class StandIn:
     def url(self) -> str:
         return f"http{'s' * bool(self._secure)}://{self._host}:{self.port}"
 
-    async def start(self) -> StandIn:
-        self.updates, self.adapters = {}, set()
-        self._info["startup_time"] = {"scheduler_e2e": next(_STARTS)}
+    @property
+    def adapters(self) -> set[str]:
+        return self.lora.names
+
+    @property
+    def evicted(self) -> set[str]:
+        return self.lora.unlisted
+
+    async def start(self, keeps_state: bool = False) -> StandIn:
+        """``keeps_state``: only the network was gone."""
+        if not keeps_state:
+            self.updates = {}
+            self.lora = MockAdapters(self.adapter_files, self.reports_adapters)
+            self._info["startup_time"] = {"scheduler_e2e": next(_STARTS)}
         app = web.Application(client_max_size=1 << 26, middlewares=[self._guard])
         app.add_routes(
             [
@@ -220,6 +235,7 @@ class StandIn:
                 web.post("/v1/completions", self._counted),
                 web.post("/v1/detokenize", self._detokenize),
                 web.post("/abort_request", self._abort),
+                *self.lora.routes(),
             ]
         )
         # aiohttp takes 0 for no timeout, and `die` would wait for a connection that was accepted at the last moment.
@@ -251,7 +267,7 @@ class StandIn:
         while self.silent:
             await asyncio.sleep(0.05)
         # ``decide_request_auth`` in utils/auth.py
-        key = self.admin_key if self.admin_key and request.path == "/abort_request" else self._key
+        key = self.admin_key if self.admin_key and request.path in ("/abort_request", *ADMIN_PATHS) else self._key
         if key is not None and request.headers.get("Authorization") != f"Bearer {key}":
             return web.json_response({"error": "Unauthorized"}, status=401)
         response: web.StreamResponse = await handler(request)
@@ -270,7 +286,7 @@ class StandIn:
         return {name: self._info[name] for name in names if name in self._info} | self.updates
 
     def _models(self) -> dict[str, Any]:
-        return {"data": [{"id": "m"}, *({"id": name, "parent": "m"} for name in self.adapters - self.evicted)]}
+        return {"data": [{"id": "m"}, *self.lora.cards()]}
 
     def become_sibling(self, holder: StandIn | None) -> None:
         """Behave as a server of SGLang-Kevlar with --siblings. To be called before the router has probed it."""
@@ -499,10 +515,13 @@ class StandIn:
             self.silent = False
             return web.json_response({"error": {"message": "too long"}}, status=400)
         if (adapter := body.get("lora_path")) and self._info.get("enable_lora") and adapter not in self.adapters:
-            error = {"error": {"message": f"Got LoRA adapter that has never been loaded: {adapter}", "code": 400}}
+            message = f"Got LoRA adapter that has never been loaded: {adapter}\nAll loaded adapters: {self.adapters}."
+            error = {"error": {"message": message, "code": 400}}
             if not body.get("stream"):
                 return web.json_response(error, status=400)
             return web.Response(text=f"data: {json.dumps(error)}\n\ndata: [DONE]\n\n", content_type="text/event-stream")
+        if adapter in self.lora.loaded:
+            self.adapters_used.append(self.lora.loaded[adapter].digest)
         prompt = body["input_ids"]
         if self.full:
             if not body.get("stream"):

@@ -46,6 +46,7 @@ def without_sglang_runtime() -> Iterator[None]:
 
 class Manager:
     mm_processor = None
+    enable_lora = False
     server_args = SimpleNamespace(revision=None)
     lora_registry = SimpleNamespace(get_all_adapters=dict)
     # `control_calls` wraps these too, and the simulated trainer calls none of them.

@@ -12,7 +12,7 @@ OLD, NEW, OTHER = {"a": "/old"}, {"a": "/new"}, {"b": "/other"}
 def after(*listings: dict[str, str], limit: int | None = None) -> dict[str, KnownAdapter]:
     known: dict[str, KnownAdapter] = {}
     for listed in listings:
-        follow_listing(known, listed, limit)
+        known = follow_listing(known, listed, limit)
     return known
 
 
@@ -26,7 +26,8 @@ def after(*listings: dict[str, str], limit: int | None = None) -> dict[str, Know
         pytest.param(after(OLD, OTHER, limit=1), after(NEW), {1}, id="evicted, and replaced elsewhere"),
         pytest.param(after(OLD, {}), after(NEW, OTHER, limit=1), {1}, id="its successor is evicted"),
         pytest.param(after(OLD, {}, NEW), after(NEW), {0, 1}, id="loaded again"),
-        pytest.param(after(OLD, {}), after(OTHER), {0}, id="unloaded everywhere"),
+        pytest.param(after(OLD, {}), after(OTHER), set(), id="unloaded everywhere"),
+        pytest.param(after(OLD | OTHER, {"c": "/c"}, limit=2), after(), {0}, id="evicted just before an unload"),
         pytest.param(after(OTHER), after(), set(), id="never seen"),
     ],
 )

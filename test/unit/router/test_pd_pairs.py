@@ -229,7 +229,7 @@ def test_prompt_that_crashes_prefill_workers_is_refused(tmp_path) -> None:
 
 
 def relay_of(world: ExternalWorkerWorld) -> RelayMiddleware:
-    workers, stalls = world.groups.plain.table.groups, world.actor.outputs.stalls
+    workers, stalls = world.groups.plain, world.actor.outputs.stalls
     relay = Relay(world.args, world.actor, workers, world.events, stalls, NoMetrics())
     return RelayMiddleware(None, world.args, relay, find_endpoint)
 

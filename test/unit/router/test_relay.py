@@ -483,7 +483,7 @@ async def test_single_worker_update_is_refused_and_flush_is_broadcast():
         async with router(one, other) as ours:
             response = await ours.ask("/update_weights_from_disk", {"model_path": "m"})
             assert response.status == 400 and one.url in response.message and other.url in response.message
-            assert (await ours.ask("/load_lora_adapter", {})).status == 400 and not one.asked
+            assert (await ours.ask("/load_lora_adapter_from_tensors", {})).status == 400 and not one.asked
             assert (await ours.ask("/flush_cache")).status == 200
             assert [asked.path for asked in one.asked + other.asked] == ["/flush_cache"] * 2
             loads = (await ours.ask("/get_loads", method="GET")).json()

@@ -97,6 +97,7 @@ async def test_sglang_has_every_endpoint_that_the_router_names():
             *mode_rules.CHAT_ENDPOINTS,
             *route_table.WORKER_INFO_ENDPOINTS,
             *route_table.BROADCAST_ENDPOINTS,
+            *route_table.ADAPTER_ENDPOINTS,
             *route_table.FRONTEND_ADMIN_ENDPOINTS,
         } - optional <= names
 

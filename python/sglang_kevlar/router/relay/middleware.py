@@ -16,7 +16,14 @@ from sglang_kevlar.http_common.body_limit import BodyBudget, again, declared_len
 from sglang_kevlar.http_common.error_formats import refusal
 from sglang_kevlar.http_common.routing_hints import chosen_group, routing_key, routing_key_in
 from sglang_kevlar.observability.metrics import RelayReason
-from sglang_kevlar.router.relay import crash_guards, load_report, paths, version_constraint, worker_secrets
+from sglang_kevlar.router.relay import (
+    adapter_routes,
+    crash_guards,
+    load_report,
+    paths,
+    version_constraint,
+    worker_secrets,
+)
 from sglang_kevlar.router.relay.http_request import HttpRequest
 from sglang_kevlar.router.relay.request import RelayJob
 from sglang_kevlar.router.relay.route_table import KEYLESS_PREFIXES, FindEndpoint, RouteKind, kind_of
@@ -96,8 +103,16 @@ class RelayMiddleware:
                 send = _rewriting(send, partial(load_report.with_held, held=held))
             elif scope["endpoint"].name in model_cards.ROUTES.values():
                 send = _rewriting(send, partial(model_cards.with_present_limit, limits=self._relay.limits))
+            if scope["endpoint"].name == "available_models":
+                send = _rewriting(send, partial(adapter_routes.with_fleet_adapters, adapters=self._relay.adapters))
+            elif scope["endpoint"].name == "retrieve_model" and (card := self._adapter_card(request)) is not None:
+                return await card(scope, receive, send)
             has_limits = scope["endpoint"].name in (*worker_secrets.ENDPOINTS, *model_cards.ROUTES.values())
             await self._relay.to_one(RelayJob(request, None, wants_largest=has_limits), scope, receive, send)
+        elif kind is RouteKind.ADAPTER_CHANGE:
+            is_load = scope["endpoint"].name == "load_lora_adapter"
+            response = await adapter_routes.change(self._relay.adapters, request, is_load)
+            await response(scope, receive, send)
         elif kind is RouteKind.UNKNOWN:
             job = RelayJob(request, "route", is_idempotent=request.method in (b"GET", b"HEAD"))
             await self._relay.to_one(job, scope, receive, send)
@@ -150,6 +165,12 @@ class RelayMiddleware:
             await PlainTextResponse(f"Failed on some workers.\n{text}", 500)(scope, receive, send)
         else:
             await self._after_broadcast(request, scope, receive, send)
+
+    def _adapter_card(self, request: HttpRequest) -> JSONResponse | None:
+        if request.method != b"GET" or not (serving := self._relay.serving()):
+            return None
+        name = request.path.removeprefix("/v1/models/")
+        return adapter_routes.card_of(name, self._relay.adapters, serving[0].server.served_name)
 
     def _loads(self) -> JSONResponse:
         """The response to /get_loads, in sglang-router's format."""

@@ -19,6 +19,8 @@ class RouteKind(Enum):
     WORKER_INFO = auto()
     #: every worker must execute it
     BROADCAST = auto()
+    #: loads or unloads a LoRA adapter on all workers, also on later ones
+    ADAPTER_CHANGE = auto()
     #: would change one worker and not the others, and is refused
     SINGLE_WORKER_ADMIN = auto()
     #: a route of a later SGLang release or of a plugin
@@ -54,6 +56,7 @@ WORKER_INFO_ENDPOINTS = (
     "health_of_worker",
 )
 BROADCAST_ENDPOINTS = ("flush_cache", "abort_request")
+ADAPTER_ENDPOINTS = ("load_lora_adapter", "unload_lora_adapter")
 #: the admin endpoints that apply to a frontend with SGLang itself
 FRONTEND_ADMIN_ENDPOINTS = ("configure_logging", "freeze_gc_async", "set_trace_level")
 #: Admin routes of later SGLang releases. They pause a worker or change its weights.
@@ -74,6 +77,8 @@ def kind_of(endpoint: Endpoint | None, path: str, only_routes: bool) -> RouteKin
     if endpoint.name in BROADCAST_ENDPOINTS:
         # With a trailing slash, SGLang's key check sees no admin route, and a worker would only redirect.
         return RouteKind.OWN if path.endswith("/") else RouteKind.BROADCAST
+    if endpoint.name in ADAPTER_ENDPOINTS and only_routes and not path.endswith("/"):
+        return RouteKind.ADAPTER_CHANGE
     if endpoint.is_admin:
         return RouteKind.OWN if endpoint.name in FRONTEND_ADMIN_ENDPOINTS else RouteKind.SINGLE_WORKER_ADMIN
     if not only_routes:

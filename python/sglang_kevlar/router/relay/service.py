@@ -41,6 +41,7 @@ from sglang_kevlar.router.workers.adapters import adapter_of
 from sglang_kevlar.router.workers.admin_key import admin_key_of
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.sibling_holders import SiblingHolders
+from sglang_kevlar.router.workers.source import ExternalWorkers
 from sglang_kevlar.router.workers.table import ExternalWorker
 from sglang_kevlar.router.workers.worker_channel import ChannelTask, WorkerChannel
 
@@ -70,20 +71,22 @@ class Relay(RequestHooks):
         self,
         args: KevlarArgs,
         failover: Failover[Any],
-        workers: Mapping[int, ExternalWorker],
+        source: ExternalWorkers,
         events: FailoverEvents,
         stalls: StallReports,
         metrics: NoMetrics,
     ) -> None:
-        """``workers``: the current external workers, by group id. ``events``, ``stalls``: those of ``failover``."""
+        """``events``, ``stalls``: those of ``failover``."""
         self._args = args
         self._failover = failover
         self._metrics = metrics
-        self.workers = workers
+        #: the current external workers, by group id
+        self.workers: Mapping[int, ExternalWorker] = source.table.groups
+        self.adapters = source.adapter_sync
         self.limits = failover.groups.limits
         self.enforcing_workers = EnforcingWorkers(failover.groups)
         #: If so, an empty table is an outage that requests wait out, as in a rollout that replaces all pods at once.
-        self._expects_workers = args.service_discovery or bool(workers)
+        self._expects_workers = args.service_discovery or bool(self.workers)
         budget = TranscriptBudget((args.relay_memory or MIN_DEFAULT_MIB) << 20)
         self.settings = ResumeSettings(
             budget,
@@ -147,6 +150,8 @@ class Relay(RequestHooks):
     async def _relay(self, job: RelayJob, scope: Scope, receive: Receive, downstream: StartedResponse) -> None:
         if not (self.workers or self._expects_workers):
             return await self._refuse(job, downstream, "no worker is registered yet: add one by POST /workers")
+        if (adapter := adapter_of(job.http.fields, self._served_names())) is not None:
+            await self.adapters.look_for(adapter)
         bound_to = None
         # A question about the workers is not held. Beside groups of its own, a frontend has to pick an external worker.
         if job.reason is None or not self._args.only_routes:
@@ -159,7 +164,7 @@ class Relay(RequestHooks):
                 return await self._refuse(job, downstream, "no worker can be reached")
             bound_to = None if self._args.only_routes else serving[0].group
         response = ClientResponse(downstream, scope.get(client_connection.SCOPE_KEY))
-        request = self._submit(job, response, bound_to)
+        request = self._submit(job, adapter, response, bound_to)
         try:
             await response.deliver(receive, partial(self._abandon, request))
         finally:
@@ -170,9 +175,10 @@ class Relay(RequestHooks):
             self._metrics.refused("no_group")
         await downstream.fail(Failure(503, why, "no_group", RETRY_AFTER_S))
 
-    def _submit(self, job: RelayJob, response: ClientResponse, bound_to: int | None) -> RelayedRequest:
+    def _submit(
+        self, job: RelayJob, adapter: str | None, response: ClientResponse, bound_to: int | None
+    ) -> RelayedRequest:
         dispatcher = self._failover.dispatcher
-        adapter = adapter_of(job.http.fields, self._served_names())
         prompt = prompt_estimate.estimate(job.http.fields, adapter)
         entry = dispatcher.open_entry(
             traced_rids.new_rid(dict(job.http.headers).get(request_ids.HEADER, b"relayed")),

@@ -21,6 +21,7 @@ import msgspec
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.http_common import descriptors
+from sglang_kevlar.pod_protocol.adapter_report import CHANGES_PATH
 from sglang_kevlar.pod_protocol.outage import ROUTER_HEADER
 from sglang_kevlar.router.workers import tls
 from sglang_kevlar.runtime.host_name import HostName
@@ -41,7 +42,13 @@ JSON_HEADER = b"Content-Type: application/json\r\n"
 #: The end of a JSON event, and of the HTTP chunk that carries it.
 EVENT_AND_CHUNK_END = b"}\n\n\r\n"
 #: The admin routes that a router calls on its workers.
-_ADMIN_PATHS = (b"/flush_cache", b"/abort_request")
+_ADMIN_PATHS = (
+    b"/flush_cache",
+    b"/abort_request",
+    b"/load_lora_adapter",
+    b"/unload_lora_adapter",
+    CHANGES_PATH.encode(),
+)
 
 T = TypeVar("T")
 

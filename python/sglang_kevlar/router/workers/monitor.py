@@ -33,7 +33,6 @@ from sglang_kevlar.core.step_times import hardware_name
 from sglang_kevlar.pod_protocol.corruption_report import CORRUPTION_FIELD, CorruptionReport
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, REPORT_HEADER, SiblingReport
 from sglang_kevlar.router.workers import health, own_trouble
-from sglang_kevlar.router.workers.adapters import add_listed_adapters
 from sglang_kevlar.router.workers.addresses import is_unreachable
 from sglang_kevlar.router.workers.handover import WorkerHandover
 from sglang_kevlar.router.workers.http import WorkerHttp
@@ -43,6 +42,7 @@ from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.silence import Verdict, WorkerPoll, WorkerSilence
 from sglang_kevlar.router.workers.stall_watch import IDLE_LOOK_INTERVAL_S, LOOK_INTERVAL_S, StallWatch, WorkerLook
 from sglang_kevlar.router.workers.table import ExternalWorker
+from sglang_kevlar.router.workers.worker_adapters import WorkerAdapters
 from sglang_kevlar.router.workers.worker_channel import WorkerChannel
 
 logger = logging.getLogger(__name__)
@@ -99,6 +99,7 @@ class WorkerMonitor:
         facts: ServerFacts,
         http: WorkerHttp,
         model_watch: ModelWatch,
+        adapters: WorkerAdapters,
         on_suspicion: Callable[[str], None],
         drainer: Callable[[], Drainer | None],
     ) -> None:
@@ -112,6 +113,7 @@ class WorkerMonitor:
         self.facts = facts
         self.http = http
         self._model_watch = model_watch
+        self._adapters = adapters
         #: Why the worker was silent at the last poll that has shown anything; empty if it was not.
         self._why_silent = ""
         self._was_throttled = False
@@ -495,7 +497,7 @@ class WorkerMonitor:
             return WorkerPoll(requests=0, tokens=0, prompts=0)
         lifecycle = channel.lifecycle
         if responds:
-            await add_listed_adapters(lifecycle.adapters, self.http, self.facts, POLL_TIMEOUT_S)
+            await self._adapters.poll()
         mine = channel.running
         if responds:
             try:

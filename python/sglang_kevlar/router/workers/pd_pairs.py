@@ -160,8 +160,11 @@ class PdPairs:
             await asyncio.sleep(PROBE_INTERVAL_S)
 
     def _partners_with_adapter(self, decode: GroupLifecycle, body: Mapping[str, Any]) -> set[GroupLifecycle]:
-        adapter = adapter_of(body, (channel.server.served_name for channel in self._channels.values()))
-        return holders_of(adapter or "", {each: each.adapters for each in decode.partners if each.serves})
+        """For an adapter of the whole fleet, no other partner will do: it may still have replaced files."""
+        adapter = adapter_of(body, (channel.server.served_name for channel in self._channels.values())) or ""
+        version = decode.adapters[adapter].version if adapter in decode.adapters else 0
+        holders = holders_of(adapter, {each: each.adapters for each in decode.partners if each.serves}, version)
+        return holders if holders or version else decode.partners
 
     @asynccontextmanager
     async def prompt(
@@ -173,7 +176,7 @@ class PdPairs:
         prefill fails. Raises FaultError, PrefillRefusedError.
         """
         body, tokens, blocks = prefill.body, prefill.prompt_tokens, prefill.blocks
-        partners = self._partners_with_adapter(decode, body) or decode.partners
+        partners = self._partners_with_adapter(decode, body)
         partners = {each for each in partners if _may_have_weights_of(each, decode)}
         largest = max((each.max_context_tokens for each in partners if each.serves), default=0)
         loads = self._router.with_weights(decode.weights).values()

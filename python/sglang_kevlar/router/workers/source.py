@@ -14,19 +14,18 @@ from typing import Any, NamedTuple, NoReturn
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.adapter_holders import KnownAdapter
 from sglang_kevlar.core.drain import Drainer
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_messages import KillGroupMessage
 from sglang_kevlar.core.group_source import GroupSource, Place
-from sglang_kevlar.core.membership import Event, GroupChanged, GroupReady
+from sglang_kevlar.core.membership import Event, GroupChanged, GroupLost, GroupReady
 from sglang_kevlar.core.weights_identity import Probe, WeightsIdentity
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.router.workers import health
-from sglang_kevlar.router.workers.adapters import add_listed_adapters
 from sglang_kevlar.router.workers.addresses import wait_for_exit, wait_for_other_server
 from sglang_kevlar.router.workers.admin_key import admin_key_of
+from sglang_kevlar.router.workers.fleet_adapters import AdapterSync
 from sglang_kevlar.router.workers.http import ServerConnection, WorkerHttp
 from sglang_kevlar.router.workers.kv_events import follow, publishers_of
 from sglang_kevlar.router.workers.model_info import ModelInfo, ModelWatch, check_one_model, model_info
@@ -53,6 +52,7 @@ from sglang_kevlar.router.workers.table import (
 )
 from sglang_kevlar.router.workers.weights import Sighting
 from sglang_kevlar.router.workers.weights_probe import WeightsProbes
+from sglang_kevlar.router.workers.worker_adapters import WorkerAdapters
 from sglang_kevlar.router.workers.worker_channel import WorkerChannel, WorkerEpoch
 
 logger = logging.getLogger(__name__)
@@ -66,8 +66,8 @@ class _Probed(NamedTuple):
 
     facts: ServerFacts
     model: ModelInfo
-    adapters: dict[str, KnownAdapter]
-    weights: Probe | None = None
+    adapters: WorkerAdapters
+    weights: Probe | None
 
 
 class ExternalWorkers(GroupSource):
@@ -105,6 +105,8 @@ class ExternalWorkers(GroupSource):
         self.on_change: Callable[[], None] = lambda: None
         #: That of the failover core; None while there is no core, and so no request.
         self.drainer: Drainer | None = None
+        self.adapter_sync = AdapterSync(args, self.table.groups, self._on_adapters_changed)
+        self.adapters = self.adapter_sync.fleet
 
     def start(self) -> None:
         self._probing = asyncio.get_running_loop().create_task(self._weights_probes.run())
@@ -141,6 +143,9 @@ class ExternalWorkers(GroupSource):
 
     def forget(self, g: ExternalWorker) -> None:
         """Remove a worker. Its remaining requests are migrated."""
+        if g.lifecycle.is_ready:
+            self.adapter_sync.on_lost(g)
+        self.adapter_sync.on_forgotten(g)
         events = self.table.forget(g, clock.monotonic())
         self._tasks.pop(g).cancel()
         self._monitors.pop(g.id, None)
@@ -228,7 +233,7 @@ class ExternalWorkers(GroupSource):
             facts = facts_of(info, schema)
             if g.needs_model_check:
                 await check_one_model(http, facts)
-            probed = _Probed(facts, await model_info(http, info), {})
+            model = await model_info(http, info)
         except NotReadyError as why:
             if isinstance(why, NotAskedError):  # the check may have used up a proxy's rate limit
                 g.needs_shutdown_check = False
@@ -249,9 +254,10 @@ class ExternalWorkers(GroupSource):
                 g, f"the worker serves {facts.model_path}, but this frontend's groups serve {own['model_path']}"
             )
             return None
+        weights = None
         if not first_difference(facts, self._other_ready_workers(g)):
             try:
-                probed = probed._replace(weights=await self._weights_probes.at_join(g, http, facts))
+                weights = await self._weights_probes.at_join(g, http, facts)
             except OSError:
                 return None
         if not self._other_ready_workers(g) and (before := self.last_joined) is not None:
@@ -261,18 +267,25 @@ class ExternalWorkers(GroupSource):
                     "%s serves %s in place of %s. %s", g.url, facts.model_path, before.model_path, difference
                 )
                 await self.on_other_model(g.named, difference)
-        await add_listed_adapters(probed.adapters, http, facts, POLL_TIMEOUT_S)
+        adapters = await self.adapter_sync.probe(g, http, facts)
         await self.on_join(g.named, info)
         if difference := first_difference(facts, self._other_ready_workers(g)):
             self._exclude(g, f"other workers could not resume its responses: {difference}")
             return None
         self.last_joined = facts
-        return probed
+        return _Probed(facts, model, adapters, weights)
 
     def act(self, events: list[Event]) -> None:
+        for event in events:
+            if isinstance(event, GroupLost) and event.group in self.table.groups:
+                self.adapter_sync.on_lost(self.table.groups[event.group])
         if events:
             self._compare_weights(events)
             self.on_change()
+
+    def _on_adapters_changed(self) -> None:
+        if self.drainer is not None:
+            self.drainer.dispatcher.follow_adapters()
 
     def _compare_weights(self, events: Sequence[Event] = ()) -> None:
         """Pass on ``events`` after the comparison, so that a worker that joins is known to be outdated in time."""
@@ -319,13 +332,13 @@ class ExternalWorkers(GroupSource):
         on_same_model, on_several_servers = partial(self._on_same_model, g), partial(self._on_several_servers, g)
         model_watch = ModelWatch(http, facts, model, self._args.model_id, on_same_model, on_several_servers)
         monitor = WorkerMonitor(
-            self._args, g, facts, http, model_watch, partial(self._suspect, g), lambda: self.drainer
+            self._args, g, facts, http, model_watch, probed.adapters, partial(self._suspect, g), lambda: self.drainer
         )
         self._monitors[g.id] = monitor
         logger.info("worker group %d is the SGLang %s at %s", g.id, facts.version, g.url)
         events = self.table.answers(g, facts, began := clock.monotonic())
         lifecycle = g.lifecycle
-        lifecycle.adapters = probed.adapters
+        self.adapter_sync.on_joined(g, probed.adapters)
         lifecycle.identity = WeightsIdentity(label=model.label(facts.info), probe=probed.weights)
         monitor.on_weights_changed = partial(self._weights_probes.on_changed, g)
         monitor.on_ending = lambda: self.act([GroupChanged(g.id, lifecycle.epoch)])
@@ -354,6 +367,7 @@ class ExternalWorkers(GroupSource):
             for task in (*watches, *subscriptions):
                 task.cancel()
             monitor.close()
+            probed.adapters.close()
         if lifecycle.kill is not None:  # the worker is alive, but was fenced
             await asyncio.sleep(g.backoff.failed(clock.monotonic() - began))
         if monitor.lacks_replica:

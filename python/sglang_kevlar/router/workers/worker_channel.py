@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.adapter_holders import without_other_adapters
 from sglang_kevlar.core.dp_rank_choice import DpRankChoice, DpRankLoad
 from sglang_kevlar.core.faults import RETURNABLE_ABORT, AttemptBudget, Fault, FaultKind, Situation, Step
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
@@ -444,7 +445,7 @@ class WorkerChannel(QueuedChannel):
             return content
         message = message_of(content, status)
         if (fault := faults.of_status(status, message)) is None or fault.kind in _FINAL_AT_PREFILL:
-            raise PrefillRefusedError(status, message)
+            raise PrefillRefusedError(status, without_other_adapters(message))
         # The decode worker is not to blame, and may get another prefill worker.
         why = f"prefill worker {self.http.url} failed ({message})"
         raise faults.FaultError(fault if fault.kind is FaultKind.QUEUE_FULL else faults.broken(why))

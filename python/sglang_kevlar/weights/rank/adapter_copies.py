@@ -141,6 +141,12 @@ class AdapterCopies:
                 _remove(self._incomplete)
 
 
+def digest_of(path: str) -> str:
+    """The digest of the adapter that is at ``path`` now. Raises AdapterUnavailableError."""
+    with _reading(path):
+        return _digest(_folder_of(path))
+
+
 def adapter_identity(folder: str, lora_id: str) -> str | None:
     """The digest of the files that this host's ranks have loaded as an adapter; None if it is unknown.
 

@@ -7,12 +7,17 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sglang_kevlar.http_common.access import AdminRoutes, Keys, Need, sends
 from sglang_kevlar.http_common.probe_paths import FRONTEND_READY
+from sglang_kevlar.router.relay.route_table import ADAPTER_ENDPOINTS
 from sglang_kevlar.router.relay.standalone import sglang_routes
 
 #: Kubernetes' probes and Prometheus send no key.
 _OPEN_PATHS = frozenset({"/health_generate", "/ready", FRONTEND_READY, "/metrics", "/metrics/"})
-#: The router passes on only those of SGLang's admin routes that SGLang leaves to clients, and refuses the others.
-ADMIN_ROUTES = AdminRoutes(dict.fromkeys(sglang_routes.ADMIN_PATHS, Need.ADMIN_KEY_IF_SET))
+#: Of SGLang's admin routes, the router serves the changes of adapters and those that SGLang leaves to clients. It
+#: refuses the others.
+ADMIN_ROUTES = AdminRoutes(
+    dict.fromkeys(sglang_routes.ADMIN_PATHS, Need.ADMIN_KEY_IF_SET)
+    | {f"/{name}": Need.ADMIN for name in ADAPTER_ENDPOINTS}
+)
 
 
 def required_key(method: str, path: str, keys: Keys) -> str | None:

@@ -72,7 +72,7 @@ class StandaloneRouter:
         stalls = StallReports(RollingLatency(), failover.groups.router)
         failover.hooks.append(stalls)
         self.client_metrics = ClientMetrics(stalls.latency)
-        self.relay = Relay(args, failover, self.workers.table.groups, events, stalls, metrics)
+        self.relay = Relay(args, failover, self.workers, events, stalls, metrics)
         self.registry = FailoverWorkerRegistry(failover, self.workers, None, api_key)
         self._admin = GroupAdmin(failover, events, stalls.record)
         self._history = History(stalls.latency, groups.states)
@@ -119,6 +119,7 @@ class StandaloneRouter:
             if isinstance(channel := self.failover.groups.channels.get(group["id"]), WorkerChannel):
                 group["queued"] = sum(load.num_waiting_reqs for load in channel.loads)
                 group["weight_version"] = channel.lifecycle.identity.label or None
+        status |= self.workers.adapter_sync.status()
         return status | self.integrity.status() | self.relay.modes.status("relay", {"all": self._why_relayed})
 
     def kevlar_history(self, instance: str | None, after: int) -> dict[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from starlette.types import Scope
 
-from sglang_kevlar.router.relay.route_table import LATER_ADMIN_PREFIXES, Endpoint
+from sglang_kevlar.router.relay.route_table import ADAPTER_ENDPOINTS, LATER_ADMIN_PREFIXES, Endpoint
 
 #: The endpoint's name matters only where `relay.route_table` or `http_common.error_formats` lists it.
 _NAMED = {
@@ -36,11 +36,11 @@ _SINGLE_WORKER = """
     /destroy_weights_update_group /dump_expert_distribution_record /end_weight_update /freeze_gc
     /get_remote_instance_transfer_engine_info /get_weights_by_name /get_weights_checksum /hicache/storage-backend
     /hicache/storage-backend/clear /init_weights_send_group_for_remote_instance /init_weights_update_group
-    /internal/peer /is_scaling_elastic_ep /list_external_corpora /load_lora_adapter /load_lora_adapter_from_tensors
+    /internal/peer /is_scaling_elastic_ep /list_external_corpora /load_lora_adapter_from_tensors
     /open_session /pause_generation /pd_role_switch /release_memory_occupation /remote_instance_transfer_engine_info
     /remove_external_corpus /resume_memory_occupation /scale_elastic_ep /send_weights_to_remote_instance
     /set_internal_state /set_trace_level /slow_down /start_expert_distribution_record /start_profile
-    /stop_expert_distribution_record /stop_profile /unload_lora_adapter /update_weight_version /update_weights_from_disk
+    /stop_expert_distribution_record /stop_profile /update_weight_version /update_weights_from_disk
     /update_weights_from_distributed /update_weights_from_ipc /update_weights_from_tensor
     /update_weights_from_tensor_checker /v1/merge_lora_weights /v1/set_lora /v1/unmerge_lora_weights /weights_checker
 """
@@ -52,6 +52,7 @@ BY_PATH = {
     **{path: Endpoint(name) for path, name in _NAMED.items()},
     "/flush_cache": Endpoint("flush_cache", is_admin=True),
     "/abort_request": Endpoint("abort_request", is_admin=True),
+    **{f"/{name}": Endpoint(name, is_admin=True) for name in ADAPTER_ENDPOINTS},
 }
 #: routes with a parameter in their path
 _BY_PREFIX = {

@@ -1,0 +1,226 @@
+"""Loads or unloads a LoRA adapter on all external workers, and says what the fleet can serve."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core import clock
+from sglang_kevlar.core.adapter_holders import Absence, FleetAdapters, KnownAdapter
+from sglang_kevlar.pod_protocol.adapter_report import REPORT_PATH, AdapterChange, AdapterReport
+from sglang_kevlar.router.workers.http import WorkerHttp
+from sglang_kevlar.router.workers.server_info import ServerFacts
+from sglang_kevlar.router.workers.table import ExternalWorker
+from sglang_kevlar.router.workers.worker_adapters import WorkerAdapters, get
+
+logger = logging.getLogger(__name__)
+
+#: Requests for an adapter that no worker has make the router ask all workers, but no more often than this.
+MIN_SEARCH_INTERVAL_S = 0.1
+
+
+class WorkerResult(msgspec.Struct, frozen=True, omit_defaults=True):
+    #: "pending": the worker is away or has not responded, and catches up by itself
+    result: Literal["done", "pending", "failed"]
+    error_message: str = ""
+
+
+_DONE = WorkerResult("done")
+_AWAY = WorkerResult("pending", "the worker does not serve now")
+_NOT_ASKED = WorkerResult("failed", "it was not asked, and keeps the adapter as it is")
+
+
+class FleetResult(NamedTuple):
+    status: HTTPStatus
+    #: empty if the status is 200
+    error_message: str
+    #: by URL
+    workers: Mapping[str, WorkerResult]
+
+
+class AdapterSync:
+    """Owns the `WorkerAdapters` of each worker's last epoch."""
+
+    def __init__(self, args: KevlarArgs, workers: Mapping[int, ExternalWorker], on_change: Callable[[], None]) -> None:
+        """``workers``: the current ones. ``on_change``: called when other workers may have an adapter than before."""
+        self._args = args
+        self._workers = workers
+        self._on_change = on_change
+        self.fleet = FleetAdapters()
+        self._last: dict[ExternalWorker, WorkerAdapters] = {}
+        self._search: asyncio.Task[None] | None = None
+        self._searched_at = -math.inf
+
+    # ---- workers come and go -------------------------------------------------------------------------------------
+
+    async def probe(self, worker: ExternalWorker, http: WorkerHttp, facts: ServerFacts) -> WorkerAdapters:
+        """Read the adapters of a worker that may join."""
+        adapters = WorkerAdapters(self._args, http, facts, self.fleet, self._on_change, self._last.get(worker))
+        await adapters.read()
+        if adapters.has_lora and adapters.keeps_versions and not self._last:
+            # The first worker to join a new router may be one that has missed a change.
+            others = [each for each in self._workers.values() if each is not worker]
+            await asyncio.gather(*(self._learn_from(each, facts.served_name) for each in others))
+        return adapters
+
+    async def _learn_from(self, worker: ExternalWorker, model: str) -> None:
+        http = worker.http.fresh()
+        try:
+            with suppress(OSError, msgspec.DecodeError):
+                _, body = await get(http, REPORT_PATH)
+                report = msgspec.json.decode(body, type=AdapterReport)
+                if report.model == model:
+                    self.fleet.adopt(report.changes.values())
+        finally:
+            http.close()
+
+    def on_joined(self, worker: ExternalWorker, adapters: WorkerAdapters) -> None:
+        self.on_forgotten(worker)
+        self._last[worker] = adapters
+        adapters.begin(worker.lifecycle)
+
+    def on_lost(self, worker: ExternalWorker) -> None:
+        """Call this before the failover core learns of the loss, so that the worker's requests wait."""
+        if (adapters := self._last.get(worker)) is not None:
+            self.fleet.await_adapters(adapters.known, clock.monotonic(), math.inf)
+
+    def on_forgotten(self, worker: ExternalWorker) -> None:
+        """A controller has --hold-timeout to load the worker's former adapters again."""
+        if (adapters := self._last.pop(worker, None)) is not None:
+            self.fleet.limit_wait(adapters.known, clock.monotonic() + self._args.hold_timeout)
+
+    def _ready(self) -> dict[ExternalWorker, WorkerAdapters]:
+        return {worker: adapters for worker, adapters in self._last.items() if worker.lifecycle.is_ready}
+
+    def _known(self) -> dict[ExternalWorker, dict[str, KnownAdapter]]:
+        return {worker: adapters.known for worker, adapters in self._ready().items()}
+
+    async def _read_all(self) -> None:
+        responsive = (adapters for worker, adapters in self._ready().items() if not worker.lifecycle.suspicions)
+        await asyncio.gather(*(adapters.read() for adapters in responsive))
+
+    # ---- requests ------------------------------------------------------------------------------------------------
+
+    async def look_for(self, name: str) -> None:
+        """If no worker is known to have an adapter, ask them all. It may have been loaded since the last poll."""
+        if self.fleet.holders(name, self._known()) or not any(each.has_lora for each in self._ready().values()):
+            return
+        if self._search is None:
+            self._search = asyncio.ensure_future(self._search_soon())
+        await asyncio.shield(self._search)
+
+    async def _search_soon(self) -> None:
+        await asyncio.sleep(max(0.0, self._searched_at + MIN_SEARCH_INTERVAL_S - clock.monotonic()))
+        self._searched_at = clock.monotonic()
+        self._search = None  # a request that arrives from now on needs the next search
+        await self._read_all()
+
+    # ---- changes -------------------------------------------------------------------------------------------------
+
+    async def load(self, name: str, path: str, pinned: bool) -> FleetResult:
+        """Load an adapter, or replace it. One worker goes first, and the others must get the files that it has got.
+
+        Until it has succeeded, the others serve the adapter's earlier files.
+        """
+        await self._read_all()
+        results: dict[ExternalWorker, WorkerResult] = {}
+        is_replacement = bool(self.fleet.holders(name, self._known()))
+        for worker in sorted(self._ready(), key=self._rank_as_first):
+            change = AdapterChange(name, self._next_version(name), path, pinned)
+            results[worker], applied = await self._apply(worker, change)
+            if applied is not None:
+                self.fleet.adopt([applied])
+                return await self._apply_everywhere(applied, done=worker)
+            if is_replacement and results[worker].result == "failed":
+                break  # bad files could cost each worker the adapter that it has
+        refusal = next((each for each in results.values() if each.result == "failed"), None)
+        workers = {each.url: results.get(each, _NOT_ASKED) for each in self._workers.values()}
+        if refusal is None:
+            return FleetResult(HTTPStatus.SERVICE_UNAVAILABLE, "no worker has responded", workers)
+        return FleetResult(HTTPStatus.BAD_REQUEST, refusal.error_message, workers)
+
+    def _rank_as_first(self, worker: ExternalWorker) -> tuple[bool, bool, bool]:
+        adapters = self._last[worker]
+        return not adapters.has_lora, not adapters.keeps_versions, not worker.lifecycle.serves
+
+    async def unload(self, name: str) -> FleetResult:
+        await self._read_all()
+        known = self._known()
+        is_unknown = self.fleet.absence(name, known.values(), clock.monotonic()) is Absence.UNKNOWN
+        if is_unknown and len(known) == len(self._workers):
+            return FleetResult(HTTPStatus.BAD_REQUEST, f"no worker has a LoRA adapter named {name!r}", {})
+        change = AdapterChange(name, self._next_version(name))
+        self.fleet.adopt([change])
+        return await self._apply_everywhere(change)
+
+    def _next_version(self, name: str) -> int:
+        """The random step keeps two routers whose clocks are behind from choosing the same."""
+        return max(time.time_ns() // 1000, self.fleet.version_of(name) + random.randint(1, 1000))
+
+    async def _apply_everywhere(self, change: AdapterChange, done: ExternalWorker | None = None) -> FleetResult:
+        self._on_change()
+        workers = list(self._workers.values())
+
+        async def result_of(worker: ExternalWorker) -> WorkerResult:
+            return _DONE if worker is done else (await self._apply(worker, change))[0]
+
+        results = dict(zip((each.url for each in workers), await asyncio.gather(*map(result_of, workers)), strict=True))
+        done_count = sum(each == _DONE for each in results.values())
+        action = "loaded" if change.path else "unloaded"
+        logger.info("The LoRA adapter %r is %s on %d of %d workers.", change.name, action, done_count, len(workers))
+        if failures := [f"{url}: {each.error_message}" for url, each in results.items() if each.result == "failed"]:
+            message = f"the adapter is {action} on {done_count} of {len(workers)} workers. {failures[0]}"
+            return FleetResult(HTTPStatus.INTERNAL_SERVER_ERROR, message, results)
+        if not done_count:
+            return FleetResult(HTTPStatus.SERVICE_UNAVAILABLE, "no worker has responded", results)
+        return FleetResult(HTTPStatus.OK, "", results)
+
+    async def _apply(self, worker: ExternalWorker, change: AdapterChange) -> tuple[WorkerResult, AdapterChange | None]:
+        """Returns the change too, with its digest, if the worker has applied it."""
+        adapters = self._last.get(worker)
+        if adapters is None or not worker.lifecycle.is_ready:
+            return _AWAY, None
+        try:
+            result = await adapters.apply(change)
+        except OSError as error:
+            return WorkerResult("pending", f"the worker has not responded: {type(error).__name__} {error}"), None
+        return (WorkerResult("failed", result.error) if result.applied is None else _DONE), result.applied
+
+    # ---- reports -------------------------------------------------------------------------------------------------
+
+    def served_path(self, name: str) -> str | None:
+        """From which the adapter was loaded; None if no worker would get its requests."""
+        known = self._known()
+        holder = min(self.fleet.holders(name, known), key=lambda worker: worker.id, default=None)
+        return None if holder is None else known[holder][name].path
+
+    def is_unknown(self, name: str) -> bool:
+        return self.fleet.absence(name, self._known().values(), clock.monotonic()) is Absence.UNKNOWN
+
+    def names(self) -> list[str]:
+        """Those that a worker has, or should have."""
+        served = {name for known in self._known().values() for name, each in known.items() if each.is_served}
+        return sorted(served.union(filter(self.fleet.wants, self.fleet.changes)))
+
+    def status(self) -> dict[str, Any]:
+        """For /kevlar/status, by name: the groups that get its requests, and why others have failed to load it."""
+        known, ready = self._known(), self._ready()
+        adapters = {
+            name: {
+                "groups": sorted(worker.id for worker in self.fleet.holders(name, known)),
+                "is_for_all": self.fleet.wants(name),
+                "errors": {str(g.id): each.failures[name][1] for g, each in ready.items() if name in each.failures},
+            }
+            for name in self.names()
+        }
+        return {"adapters": adapters} if adapters else {}
