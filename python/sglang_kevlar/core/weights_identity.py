@@ -21,8 +21,11 @@ EQUAL_DIFFERENCE = 1e-4
 #: So are probes within this multiple of the difference between one worker's own runs, up to `MAX_NOISE`.
 NOISE_MULTIPLE = 2.0
 MAX_NOISE = 0.1
-#: No rounding explains this difference, on whatever GPUs, and even if repeated runs differ as much among themselves.
-GROSS_DIFFERENCE = 1.0
+#: Probes that differ by more are of different weights. One model in two precisions has differed by up to 0.22, and
+#: two related models by 0.85 or more (``benchmark/extra/probe_differences.py``).
+GROSS_DIFFERENCE = 0.45
+#: The same for workers whose own runs differ widely: `NOISE_MULTIPLE` times their noise, but at most this.
+MAX_GROSS_DIFFERENCE = 1.0
 
 
 class Match(Enum):
@@ -101,10 +104,10 @@ def _compare_probes(one: Probe, other: Probe) -> Match:
     if len(one.runs[0]) != len(other.runs[0]):
         return Match.EQUAL if math.isclose(one.mean, other.mean, rel_tol=1e-6) else Match.UNKNOWN
     closest = min(_difference(*pair) for pair in product(one.runs, other.runs))
-    if closest > GROSS_DIFFERENCE:
-        return Match.DIFFERENT
     repetitions = [*combinations(one.runs, 2), *combinations(other.runs, 2)]
     noise = max((_difference(*pair) for pair in repetitions), default=0.0)
+    if closest > max(GROSS_DIFFERENCE, min(NOISE_MULTIPLE * noise, MAX_GROSS_DIFFERENCE)):
+        return Match.DIFFERENT
     tolerance = max(EQUAL_DIFFERENCE, min(NOISE_MULTIPLE * noise, MAX_NOISE))
     return Match.EQUAL if closest <= tolerance else Match.UNKNOWN
 

@@ -195,7 +195,7 @@ async def test_stream_gets_no_token_of_an_update_for_which_its_resume_has_waited
 # ---- probes of the weights -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("shift", "expected"), [(0.0, set()), (0.05, {"unknown_weights"}), (3.0, None)])
+@pytest.mark.parametrize(("shift", "expected"), [(0.0, set()), (0.22, {"unknown_weights"}), (0.85, None)])
 async def test_probe_of_a_worker_that_joins_decides_about_a_failover_to_it(fleet, shift: float, expected) -> None:
     async with fleet() as ours:
         ours.workers[1].logprob_shift = shift
@@ -211,7 +211,7 @@ async def test_probe_of_a_worker_that_joins_decides_about_a_failover_to_it(fleet
 
 @pytest.mark.parametrize(
     ("shifts", "adapter", "tries"),
-    [([0.0], None, [1, 1]), ([0.5], None, [1, 0]), ([0.5, 0.0], None, [1, 0, 1]), ([0.0], "a", [1, 0])],
+    [([0.0], None, [1, 1]), ([0.3], None, [1, 0]), ([0.3, 0.0], None, [1, 0, 1]), ([0.0], "a", [1, 0])],
     ids=["equal", "fine-tune", "both", "adapter"],
 )
 async def test_stream_of_a_removed_worker_moves_only_to_equal_weights(fleet, shifts, adapter, tries) -> None:
@@ -246,7 +246,7 @@ async def test_worker_that_shuts_down_hands_an_adapters_stream_only_to_its_sibli
 
 async def test_stream_moves_to_unknown_weights_when_the_grace_period_of_a_drain_ends(fleet) -> None:
     async with fleet() as ours:
-        ours.workers[1].logprob_shift = 0.5
+        ours.workers[1].logprob_shift = 0.3
         await restart(ours, 1)
         marks = marks_of_responses(ours)
         stream = await ours.begin()
