@@ -731,6 +731,26 @@ class Dispatcher(Generic[RequestT]):
             journal.add_mark(entry, "unknown_weights", MIXED_CALL)
         request.ran_on = target
 
+    def on_unnoticed_update(self, lifecycle: GroupLifecycle) -> None:
+        """Mark the streams that have moved to a group which turns out to have got other weights.
+
+        One without a token from it leaves instead, if it can finish at its origin. The group refuses one that is known
+        to differ.
+        """
+        if not lifecycle.is_ready or lifecycle.group not in self.groups.channels:
+            return
+        here = {lifecycle.group: self.groups.router.load_of(lifecycle.group)}
+        for request in self.requests_on(lifecycle.group, lifecycle.epoch):
+            needed, entry = request.needed_weights, request.entry
+            if needed is None or not entry.redirects or request.target_compares_weights:
+                continue
+            if not entry.had_token:
+                must_leave = not self.eligibility.without_doubtful_weights(request, here)
+                if needed.differs_from(lifecycle.identity) or (must_leave and self.try_elsewhere(request)):
+                    continue
+            self.journal.add_mark(entry, "unknown_weights", UNKNOWN_WEIGHTS)
+        self.pump()
+
     # ---- requests end --------------------------------------------------------------------------------------------
 
     def abort(self, abort: Abort) -> None:

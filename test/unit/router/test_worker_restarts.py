@@ -348,6 +348,63 @@ async def test_probe_expires_only_on_a_worker_that_generates_and_its_stream_cont
         stream.cancel()
 
 
+@pytest.mark.parametrize(
+    ("shifts", "tries", "expected"),
+    [
+        ([0.0], [1, 1], set()),
+        ([0.2], [1, 1], {"unknown_weights"}),
+        ([3.0], [1, 0], None),
+        ([3.0, 0.0], [1, 0, 1], set()),
+    ],
+    ids=["unchanged", "slightly changed", "another model", "beside an unchanged one"],
+)
+async def test_idle_worker_with_an_expired_probe_is_probed_before_a_stream_resumes_there(
+    fleet, monkeypatch, shifts, tries, expected
+) -> None:
+    monkeypatch.setattr(weights_probe, "RESUME_TIMEOUT_S", 60.0)
+    async with fleet(1 + len(shifts)) as ours:
+        marks = marks_of_responses(ours)
+        stream = await ours.begin()
+        for group, shift in enumerate(shifts, start=1):
+            ours.workers[group].logprob_shift = shift
+            known(ours, group).probed_at -= weights_probe.RENEWAL_INTERVAL_S
+        await ours.workers[0].die()
+        if expected is None:
+            assert "weights on which it began" in (await stream).message
+        else:
+            assert await stream == RIGHT and marks == [expected]
+        assert ours.tries == tries
+        assert any(shifts) or ours.workers[1].weights_probes == weights_probe.RUNS + 1
+
+
+@pytest.mark.parametrize("shift", [0.2, 3.0], ids=["slightly changed", "another model"])
+async def test_stream_of_a_removed_worker_returns_if_an_expired_probe_was_wrong(fleet, monkeypatch, shift) -> None:
+    monkeypatch.setattr(weights_probe, "RESUME_TIMEOUT_S", 60.0)
+    async with fleet() as ours:
+        marks = marks_of_responses(ours)
+        stream = await ours.begin()
+        ours.workers[0].hangs = True
+        ours.workers[1].logprob_shift = shift
+        known(ours, 1).probed_at -= weights_probe.RENEWAL_INTERVAL_S
+        ours.registry.leave(known(ours, 0))
+        await ours.failover.drainer.migrate_away(0)
+        ours.workers[0].hangs = False
+        assert await stream == RIGHT and ours.tries == [2, 0] and marks == [set()]
+
+
+async def test_stream_is_marked_if_a_later_probe_shows_that_it_has_moved_to_other_weights(fleet, monkeypatch) -> None:
+    monkeypatch.setattr(weights_probe, "POLL_INTERVAL_S", 0.001)
+    async with fleet() as ours:
+        stream = await ours.begin(tokens=10_000)
+        (request,) = ours.failover.dispatcher.in_flight.values()
+        ours.workers[1].logprob_shift = 3.0
+        await ours.workers[0].die()
+        await eventually(lambda: request.entry.redirects and request.entry.had_token)
+        known(ours, 1).probe_due_at = -math.inf
+        await eventually(lambda: "unknown_weights" in request.entry.marks)
+        stream.cancel()
+
+
 async def test_probe_that_may_be_crashing_its_worker_is_given_up(fleet) -> None:
     async with fleet() as ours:
         worker = ours.workers[0]

@@ -120,6 +120,8 @@ class RelayAttempt(ChannelTask):
                 await asyncio.wait([previous])  # it is cancelled, and must let go of the stream first
             self._response.on_congestion = self._update_reading
             self._update_reading()
+            if request.delivered_tokens and not request.target_compares_weights:
+                await channel.confirm_weights(self.rid)
             if self._entry.redirects and not self._has_had_turn:
                 await self._wait_for_turn()
             await self._run_with_resends()

@@ -90,7 +90,7 @@ class ExternalWorkers(GroupSource):
         self._args, self._open_channel = args, open_channel
         self.pairs = PdPairs(args, lambda lifecycle: self.act([GroupChanged(lifecycle.group, lifecycle.epoch)]))
         self._tasks: dict[ExternalWorker, asyncio.Task[None]] = {}
-        self._weights_probes = WeightsProbes(self._ready_channels)
+        self._weights_probes = WeightsProbes(self._ready_channels, self._on_other_probe)
         self._probing: asyncio.Task[NoReturn] | None = None
         #: The model of the frontend's own worker groups, in the format of ``/server_info``; None if there are none.
         self.own_model: ServerInfo | None = None
@@ -151,6 +151,11 @@ class ExternalWorkers(GroupSource):
         self._monitors.pop(g.id, None)
         self.act(events)
 
+    async def _on_other_probe(self, lifecycle: GroupLifecycle) -> None:
+        if self.drainer is not None:
+            async with self.drainer.lock:
+                self.drainer.dispatcher.on_unnoticed_update(lifecycle)
+
     def open(self, ready: GroupReady) -> WorkerChannel:
         g, monitor = ready.lifecycle.known, self._monitors[ready.group]
         assert isinstance(g, ExternalWorker)
@@ -158,7 +163,15 @@ class ExternalWorkers(GroupSource):
         polls = partial(monitor.is_alive, ready.lifecycle), partial(monitor.is_replaced_by_proxy, ready.lifecycle)
         pairs = self.pairs if monitor.facts.worker_type == "decode" else None
         epoch = WorkerEpoch(
-            ready.lifecycle, place, monitor.facts, monitor.http, *polls, pairs, monitor.ranks, monitor.attempt_header
+            ready.lifecycle,
+            place,
+            monitor.facts,
+            monitor.http,
+            *polls,
+            self._weights_probes.before_resume,
+            pairs,
+            monitor.ranks,
+            monitor.attempt_header,
         )
         monitor.channel = self._open_channel(epoch)
         if monitor.facts.worker_type:

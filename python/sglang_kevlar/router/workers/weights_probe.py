@@ -1,7 +1,8 @@
 """Takes the fingerprint of an external worker's weights (`core.weights_identity.Probe`), when it joins or changes.
 
 An update without a version changes nothing that a poll shows. So a probe is also renewed after a pause, and at
-intervals while the worker generates. Until then the earlier probe stays valid.
+intervals while the worker generates. Until then the earlier probe stays valid. An idle worker's expired probe is
+renewed just before a stream resumes there.
 
 A probe is a request like any other, and a trainer expects none while it flushes the cache or has released the GPU's
 memory. So a worker that may be in a trainer's hands is probed only while clients generate through this router,
@@ -14,12 +15,13 @@ import asyncio
 import logging
 import math
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NoReturn
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.weights_identity import Match, Probe, WeightsIdentity
 from sglang_kevlar.integrity import known_answer
 from sglang_kevlar.integrity.comparison import scores_in
@@ -39,6 +41,8 @@ RUNS = 2
 JOIN_TIMEOUT_S = 3.0
 #: for a later probe, which may wait behind the requests of clients
 TIMEOUT_S = 60.0
+#: for the single run before a stream resumes on an idle worker; after that the stream does not wait
+RESUME_TIMEOUT_S = 1.0
 #: how often to check whether a probe that is due may begin
 POLL_INTERVAL_S = 0.25
 #: the least time between two later probes of a worker, and between two that no change or pause asks for
@@ -61,9 +65,17 @@ class ProbeFailedError(NotNowError):
 
 
 class WeightsProbes:
-    def __init__(self, channels: Callable[[], Iterable[WorkerChannel]]) -> None:
-        """``channels``: returns those of the workers that are ready."""
+    def __init__(
+        self, channels: Callable[[], Iterable[WorkerChannel]], on_change: Callable[[GroupLifecycle], Awaitable[None]]
+    ) -> None:
+        """
+        Args:
+            channels: returns those of the workers that are ready.
+            on_change: is told of a worker whose probe does not equal its earlier one.
+        """
         self._channels = channels
+        self._on_change = on_change
+        self._before_resume: dict[WorkerChannel, asyncio.Task[None]] = {}
         self._running: dict[ExternalWorker, asyncio.Task[None]] = {}
 
     async def at_join(self, worker: ExternalWorker, http: WorkerHttp, facts: ServerFacts) -> Probe | None:
@@ -90,13 +102,33 @@ class WeightsProbes:
         worker.probe_due_at = -math.inf
         worker.failed_probes = 0
 
+    async def before_resume(self, channel: WorkerChannel) -> None:
+        """Renew the expired probe of an idle worker. The streams of one failover share that."""
+        task = self._before_resume.get(channel)
+        if task is None and _is_old(channel) and not channel.generates and _is_awake(channel):
+            task = self._before_resume[channel] = asyncio.get_running_loop().create_task(self._probe_once(channel))
+        if task is not None:
+            await asyncio.shield(task)
+
+    async def _probe_once(self, channel: WorkerChannel) -> None:
+        worker, began_at = _worker_of(channel), clock.monotonic()
+        try:
+            with suppress(NotNowError, OSError), channel.probing():
+                probe = await _take(worker, channel.http, channel.server, RESUME_TIMEOUT_S, count=1)
+                if probe is not None and _is_current(channel, began_at):
+                    worker.probed_at = began_at
+                    if await self._record(channel.lifecycle, probe):
+                        self.on_changed(worker)  # one run does not show the worker's noise
+        finally:
+            del self._before_resume[channel]
+
     async def run(self) -> NoReturn:
         try:
             while True:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 self._begin_due_probes()
         finally:
-            for task in self._running.values():
+            for task in (*self._running.values(), *self._before_resume.values()):
                 task.cancel()
 
     def _begin_due_probes(self) -> None:
@@ -113,18 +145,28 @@ class WeightsProbes:
                     self._running[worker] = asyncio.get_running_loop().create_task(self._probe(worker, channel))
 
     async def _probe(self, worker: ExternalWorker, channel: WorkerChannel) -> None:
-        lifecycle = channel.lifecycle
         began_at = worker.probed_at = clock.monotonic()
         try:
             with suppress(NotNowError, OSError), channel.probing():
                 probe = await _take(worker, channel.http, channel.server, TIMEOUT_S, lambda: _is_awake(channel))
-                is_overtaken = lifecycle.has_changed_weights_since(began_at) or worker.paused_at > began_at
-                if lifecycle.is_ready and not is_overtaken:
+                if _is_current(channel, began_at):
                     worker.probe_due_at = math.inf
-                    _record(channel, probe)
+                    await self._record(channel.lifecycle, probe)
             await asyncio.sleep(MIN_INTERVAL_S)
         finally:
             del self._running[worker]
+
+    async def _record(self, lifecycle: GroupLifecycle, probe: Probe | None) -> bool:
+        """Returns whether the probe replaces one that it does not equal."""
+        had_probe = lifecycle.identity.probe is not None
+        if had_probe:
+            if lifecycle.identity.compare(WeightsIdentity(probe=probe)) is Match.EQUAL:
+                return False
+            lifecycle.change_weights(lifecycle.identity.label)
+        lifecycle.identity = replace(lifecycle.identity, probe=probe)
+        if had_probe:
+            await self._on_change(lifecycle)
+        return had_probe
 
 
 def _worker_of(channel: WorkerChannel) -> ExternalWorker:
@@ -142,20 +184,21 @@ def _is_awake(channel: WorkerChannel) -> bool:
     return not channel.may_be_paused and (channel.generates or not _may_sleep(channel.server))
 
 
-def _is_expired(channel: WorkerChannel) -> bool:
-    """Only while clients generate on the worker: a probe would make a trainer's flush of an idle one fail."""
+def _is_old(channel: WorkerChannel) -> bool:
     worker = _worker_of(channel)
     is_old = clock.monotonic() - worker.probed_at >= RENEWAL_INTERVAL_S
-    return is_old and channel.generates and channel.lifecycle.identity.probe is not None and not worker.failed_probes
+    return is_old and channel.lifecycle.identity.probe is not None and not worker.failed_probes
 
 
-def _record(channel: WorkerChannel, probe: Probe | None) -> None:
-    lifecycle = channel.lifecycle
-    if lifecycle.identity.probe is not None:
-        if lifecycle.identity.compare(WeightsIdentity(probe=probe)) is Match.EQUAL:
-            return
-        lifecycle.change_weights(lifecycle.identity.label)
-    lifecycle.identity = replace(lifecycle.identity, probe=probe)
+def _is_expired(channel: WorkerChannel) -> bool:
+    """Only while clients generate on the worker: a probe would make a trainer's flush of an idle one fail."""
+    return channel.generates and _is_old(channel)
+
+
+def _is_current(channel: WorkerChannel, began_at: float) -> bool:
+    """Whether no update, pause or loss of the worker has overtaken a probe."""
+    is_overtaken = channel.lifecycle.has_changed_weights_since(began_at) or _worker_of(channel).paused_at > began_at
+    return channel.lifecycle.is_ready and not is_overtaken
 
 
 async def _take(
@@ -164,6 +207,7 @@ async def _take(
     facts: ServerFacts,
     timeout_s: float,
     is_awake: Callable[[], bool] = lambda: True,
+    count: int = RUNS,
 ) -> Probe | None:
     """None if the worker cannot be probed. ``is_awake`` is asked before each run. Raises NotNowError, OSError."""
     generates_alone = not (facts.worker_type or facts.info.get("is_embedding") or facts.info.get("dllm_algorithm"))
@@ -172,7 +216,7 @@ async def _take(
     runs: list[tuple[float, ...]] = []
     try:
         async with asyncio.timeout(timeout_s):
-            for _ in range(RUNS):
+            for _ in range(count):
                 if not is_awake():
                     raise NotNowError
                 runs.append(await _ask(http, facts, timeout_s))

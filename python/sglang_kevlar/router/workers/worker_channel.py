@@ -25,6 +25,7 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_source import Place, QueuedChannel
 from sglang_kevlar.core.interfaces import Abort
 from sglang_kevlar.core.queue_rules import QueueRules
+from sglang_kevlar.router.shared.errors import CannotResumeError
 from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.http import WorkerHttp, message_of, parsed
 from sglang_kevlar.router.workers.partial_events import PartialEvents
@@ -64,6 +65,8 @@ class WorkerEpoch:
     #: `WorkerMonitor.is_alive` and `WorkerMonitor.is_replaced_by_proxy`, for this epoch.
     is_alive: Callable[..., Awaitable[bool]]
     is_replaced_by_proxy: Callable[[], Awaitable[bool]]
+    #: `WeightsProbes.before_resume`
+    renew_probe: Callable[[WorkerChannel], Awaitable[None]]
     #: Provides prefill workers; None unless this is a decode worker.
     pairs: PdPairs | None = None
     #: Chooses each request's DP rank; None leaves that to the worker.
@@ -93,6 +96,7 @@ class WorkerChannel(QueuedChannel):
         self.server, self.http, self.pairs = epoch.facts, epoch.http, epoch.pairs
         self.is_alive, self._ranks = epoch.is_alive, epoch.ranks
         self._is_replaced_by_proxy = epoch.is_replaced_by_proxy
+        self._renew_probe = epoch.renew_probe
         self.attempt_header = epoch.attempt_header
         #: Whether polls keep the label of the worker's weights up to date.
         self.is_label_polled = True
@@ -294,6 +298,18 @@ class WorkerChannel(QueuedChannel):
         sender = sender_of(path, status, body)
         if sender is Sender.PROXY or (sender is Sender.UNCERTAIN and await self._is_replaced_by_proxy()):
             raise faults.FaultError(faults.of_proxy(status, self.http.url))
+
+    async def confirm_weights(self, rid: str) -> None:
+        """Call this before a stream resumes here. If the worker has got other weights unnoticed, the stream migrates.
+
+        Raises CannotResumeError if it cannot.
+        """
+        expected = self.lifecycle.identity
+        await self._renew_probe(self)
+        if expected.differs_from(self.lifecycle.identity):
+            why = f"{self.http.url} no longer has the weights on which it began"
+            await self.recover(rid, faults.not_resumed(why, groups_differ=True))
+            raise CannotResumeError(why)
 
     def expects_label(self, rid: str) -> bool:
         return self.is_label_polled and bool(self._labels.get(rid))

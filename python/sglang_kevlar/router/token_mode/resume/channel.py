@@ -221,6 +221,8 @@ class ExternalWorkerChannel(WorkerChannel):
         rid, response = message.rid, WorkerResponse(message, self._shared.model)
         no_replay_reason = approximate = ""
         try:
+            if response.tokens:
+                await self.confirm_weights(rid)
             if response.tokens and not self._shared.has_kv(self, rid):
                 await self.admit_migrated(rid, len(message.input_ids or ()) + len(response.tokens), message.priority)
             for number in range(1, 1_000_000):
