@@ -10,6 +10,7 @@ import pytest
 from kevlar_testing.sim.routed_pods import RoutedFleet, play_routed
 from kevlar_testing.sim.siblings_fleet import Fleet, play_fleet
 from kevlar_testing.sim.siblings_pod import Pod
+from sglang_kevlar.integrity.wrong_answers import mark_group
 from sglang_kevlar.siblings.borrower import Borrower
 
 pytestmark = pytest.mark.gate
@@ -150,6 +151,19 @@ def test_the_router_avoids_a_corrupt_pod_that_has_no_peer_until_it_passes(monkey
         assert bad.is_ready and await pods_in_use(routed) == [1]
         bad.corrupt_for[0] = 0
         await asyncio.sleep(40)
+        assert await pods_in_use(routed) == [0, 1]
+
+    play_routed(scenario, pods=2)
+
+
+def test_the_router_prefers_other_pods_from_the_first_failed_audit_on() -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        doubtful = routed.fleet.pods[0]
+        mark_group(doubtful.actor, 0, "it has failed one audit")
+        await asyncio.sleep(REACTION_S)
+        assert await pods_in_use(routed) == [1] and not routed.router.workers[0].drains
+        mark_group(doubtful.actor, 0, "")
+        await asyncio.sleep(REACTION_S)
         assert await pods_in_use(routed) == [0, 1]
 
     play_routed(scenario, pods=2)

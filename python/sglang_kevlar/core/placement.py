@@ -370,9 +370,20 @@ def is_current(demand: Demand, groups: Groups, rules: Rules) -> Groups:
     """An outdated worker gets only what no current one can start soon. If no worker can, all of them share the wait."""
     if not any(load.lifecycle.known.is_outdated for load in groups):
         return groups
-    free = [load for load in groups if not load.is_full and not load.lifecycle.suspicions]
-    soon = [load for load in free if load.prefills_end_at - rules.now < SOON_S]
+    soon = _starting_soon(groups, rules)
     return [load for load in soon if not load.lifecycle.known.is_outdated] or soon
+
+
+def is_sound(demand: Demand, groups: Groups, rules: Rules) -> Groups:
+    """A group that has failed an audit gets only what no other can start soon. If most have, audits may be wrong."""
+    sound = [load for load in groups if "corruption" not in load.lifecycle.known.marks]
+    is_minority_marked = len(sound) < len(groups) <= 2 * len(sound)
+    return _starting_soon(sound, rules) if is_minority_marked and rules.args.on_corruption != "report" else groups
+
+
+def _starting_soon(groups: Groups, rules: Rules) -> Groups:
+    free = [load for load in groups if not load.is_full and not load.lifecycle.suspicions]
+    return [load for load in free if load.prefills_end_at - rules.now < SOON_S]
 
 
 def has_equal_weights(demand: Demand, groups: Groups, rules: Rules) -> Groups:
@@ -456,6 +467,7 @@ def by_thresholds(demand: Demand, groups: Groups, rules: Rules) -> Groups:
 
 FILTERS: dict[Cause, tuple[Callable[[Demand, Groups, Rules], Groups], ...]] = {
     Cause.ARRIVAL: (
+        is_sound,
         is_current,
         is_preferred,
         in_role,
@@ -466,6 +478,7 @@ FILTERS: dict[Cause, tuple[Callable[[Demand, Groups, Rules], Groups], ...]] = {
         by_thresholds,
     ),
     Cause.FAILOVER: (
+        is_sound,
         is_current,
         has_equal_weights,
         is_preferred,
@@ -475,11 +488,11 @@ FILTERS: dict[Cause, tuple[Callable[[Demand, Groups, Rules], Groups], ...]] = {
         is_fast,
         has_capacity,
     ),
-    Cause.RETRY: (is_current, has_equal_weights, is_fast, has_capacity),
+    Cause.RETRY: (is_sound, is_current, has_equal_weights, is_fast, has_capacity),
     # The callers of these check a group's capacity themselves, more exactly than `has_capacity` does.
-    Cause.QUEUE_MOVE: (is_current, has_equal_weights, is_fast, is_untried, holds_kv),
-    Cause.RETRACTION: (has_equal_weights, is_fast, holds_kv),
-    Cause.RELIEF: (is_current, has_equal_weights, holds_kv),
+    Cause.QUEUE_MOVE: (is_sound, is_current, has_equal_weights, is_fast, is_untried, holds_kv),
+    Cause.RETRACTION: (is_sound, has_equal_weights, is_fast, holds_kv),
+    Cause.RELIEF: (is_sound, is_current, has_equal_weights, holds_kv),
     Cause.HANDOFF: (is_fast,),
 }
 _FOLLOW_PREFIXES = ("cache_aware", "manual")

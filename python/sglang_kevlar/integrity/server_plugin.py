@@ -45,6 +45,7 @@ class IntegrityPlugin(ServerPlugin):
         self._traffic: Traffic | None = None
         self._is_first = paths.frontend == 0
         self._memory = AuditMemory(paths.audits, plan.kevlar.worker_groups)
+        self._only_reports = plan.kevlar.on_corruption == "report"
         self._audits_groups = plan.kevlar.audit_share > 0 and not plan.kevlar.only_routes
 
     def attach(self, frontend: Frontend) -> None:
@@ -113,7 +114,7 @@ class IntegrityPlugin(ServerPlugin):
         return report_to_routers(groups, self._memory.load_reports())
 
     def wrap_app(self, app: FastAPI) -> None:
-        if self._audits_groups:
+        if self._audits_groups and not self._only_reports:
             middleware.add_outermost(app, ReportInLoads, CORRUPTION_FIELD, self._report_to_routers)
 
     def add_routes(self, app: FastAPI) -> None:

@@ -7,6 +7,7 @@ a router gets it in the reply to its poll. Nothing here imports SGLang.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from operator import attrgetter
 from typing import Any
 
 from sglang_kevlar.core.failover import Failover
@@ -58,15 +59,12 @@ class SharedFindings(RequestHooks):
 
 
 def report_to_routers(groups: Iterable[KnownGroup], saved: Mapping[int, CorruptionReport]) -> CorruptionReport | None:
-    """The report on a replica that keeps failing, unless another replica can take the server's requests.
+    """The report on the replicas that would get a request now: the serving ones, or else all. None if one is sound.
 
     ``saved``: by group, the reports that the first frontend of this host has published.
     """
-    failing = None
-    for known in groups:
-        report = known.corruption or saved.get(known.id)
-        if report is not None and report.keeps_failing:
-            failing = report
-        elif known.lifecycle.serves:
-            return None
-    return failing
+    reports = {known: known.corruption or saved.get(known.id) for known in groups}
+    serving = [report for known, report in reports.items() if known.lifecycle.serves]
+    if None in serving:
+        return None
+    return min(filter(None, serving or reports.values()), key=attrgetter("keeps_failing"), default=None)

@@ -283,3 +283,16 @@ def test_a_drain_for_a_report_ends_if_the_report_has_ended_while_no_frontend_ran
 
     with patch.object(FakeChannel, "assigns_shadow", lambda _: False):
         play_controllers(script, groups=2)
+
+
+@pytest.mark.parametrize(
+    ("mode", "failed", "used"), [("repair", [0], {1, 2}), ("repair", [0, 1], {0, 1, 2}), ("report", [0], {0, 1, 2})]
+)
+def test_new_requests_avoid_a_group_after_its_first_failed_audit_unless_most_have_failed(mode, failed, used):
+    async def script(w: ControllersWorld) -> None:
+        for group in failed:
+            repairs_of(w).on_wrong_answer(WrongAnswer(group, w.known[group].epoch, CORRUPT, clock.monotonic()))
+        await asyncio.sleep(0.1)
+        assert {w.actor.journal.get(w.ask(10)).attempt.group for _ in range(6)} == used
+
+    play_controllers(script, groups=3, on_corruption=mode)

@@ -60,11 +60,16 @@ class Fleet:
         return [(each.group, each.state) for each in self.router.core.integrity.report.findings]
 
 
+def is_marked(fleet: Fleet, worker: int) -> bool:
+    return "corruption" in fleet.router.workers[worker].marks
+
+
 @pytest.mark.io
 async def test_a_wrong_worker_is_marked_then_leaves_service_and_returns_when_it_passes():
     async with Fleet((1.5, "a"), (0, "a"), (0.01, "a")).running() as fleet:
         assert await fleet.results() == ["corrupt", "healthy", "healthy"]
-        assert await fleet.chats() == {0: True, 1: False, 2: False}
+        assert await fleet.chats() == {1: False, 2: False} and is_marked(fleet, 0)
+        assert not fleet.router.workers[0].drains
         for _ in range(FAILURES_TO_LEAVE - 1):
             await fleet.results()
         await eventually(lambda: fleet.router.workers[0].drains)
@@ -87,7 +92,7 @@ async def test_a_worker_that_may_only_round_differently_is_reported_and_serves_u
 
         fleet.workers[0] = 1.5, "a"
         await fleet.results()
-        assert await fleet.chats() == {0: True, 1: False, 2: False}
+        assert await fleet.chats() == {1: False, 2: False} and is_marked(fleet, 0)
 
 
 @pytest.mark.io
