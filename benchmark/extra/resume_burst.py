@@ -150,14 +150,13 @@ async def measure(
     baselines = [stream_of(args.path, number, tokens + args.remaining) for number in range(PROMPTS)]
     timeout = aiohttp.ClientTimeout(sock_read=READ_TIMEOUT_S)
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), timeout=timeout) as session:
-        baseline_runs = asyncio.gather(*(each.run(session, fleet.pods[-1].url) for each in baselines))
+        await asyncio.gather(*(each.run(session, fleet.pods[-1].url) for each in baselines))
         tell_survivors(fleet, "drain")
         runs = asyncio.gather(*(each.run(session, fleet.router.url) for each in streams))
         while not all(each.reads or each.has_failed for each in streams):
             await asyncio.sleep(0.05)
         # Not every token has an event. A stream that begins last, and ends at the signal, counts them for all.
         await stream_of(args.path, count, tokens).run(session, fleet.router.url)
-        await baseline_runs
         tell_survivors(fleet, "undrain")
         fleet.signal(VICTIM, sig)
         signalled_at = time.monotonic()
