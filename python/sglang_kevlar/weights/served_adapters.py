@@ -17,6 +17,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from http import HTTPStatus
 from typing import Any
+from weakref import WeakValueDictionary
 
 import msgspec
 from fastapi import FastAPI, HTTPException, Request, Response
@@ -73,7 +74,10 @@ class ServedAdapters:
         #: inode and modification time of the saved state when it was last read
         self._saved_stamp: tuple[int, int] | None = None
         self._read_saved()
+        #: held during each of SGLang's loads and unloads
         self._changing = asyncio.Lock()
+        #: held during each of the fleet's changes, which may take as long as the adapter's running requests
+        self._name_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._load: Call = manager.load_lora_adapter
         self._unload: Call = manager.unload_lora_adapter
         manager._resolve_lora_path = functools.partial(self._resolve, manager._resolve_lora_path)
@@ -235,17 +239,17 @@ class ServedAdapters:
 
     async def apply(self, changes: list[AdapterChange]) -> list[ChangeResult]:
         results = []
-        async with self._changing:
-            try:
-                for change in changes:
-                    try:
+        try:
+            for change in changes:
+                try:
+                    async with self._name_locks.setdefault(change.name, asyncio.Lock()):
                         results.append(ChangeResult(await self._apply(change)))
-                    except HTTPException as error:
-                        results.append(ChangeResult(error=str(error.detail)))
-                    except (_ChangeFailedError, OSError, ValueError) as error:
-                        results.append(ChangeResult(error=str(error)))
-            finally:
-                self._save()
+                except HTTPException as error:
+                    results.append(ChangeResult(error=str(error.detail)))
+                except (_ChangeFailedError, OSError, ValueError) as error:
+                    results.append(ChangeResult(error=str(error)))
+        finally:
+            self._save()
         return results
 
     async def _apply(self, change: AdapterChange) -> AdapterChange:
@@ -263,8 +267,7 @@ class ServedAdapters:
 
     async def _has_files_of(self, change: AdapterChange) -> bool:
         """Whether a load would change nothing. Raises _ChangeFailedError before a wrong path costs the adapter."""
-        served = self._served(change.name)
-        if served is None or not change.path:
+        if change.name not in self._state.served or not change.path:
             return False
         digest = change.digest
         if not digest and os.path.isabs(change.path) and self._admin.all_groups_are_local:
@@ -272,30 +275,38 @@ class ServedAdapters:
                 digest = await asyncio.to_thread(adapter_copies.digest_of, change.path)
             except adapter_copies.AdapterUnavailableError as error:
                 raise _ChangeFailedError(str(error)) from None
-        return bool(digest) and served == ServedAdapter(change.path, change.pinned, digest)
+        return bool(digest) and self._served(change.name) == ServedAdapter(change.path, change.pinned, digest)
 
     async def _remove(self, change: AdapterChange) -> None:
-        name, state = change.name, self._state
-        # SGLang loads no name whose unload has failed, until that is repeated.
-        needs_unload = self._is_loaded(name) or name in self._manager.pending_lora_unloads
-        if needs_unload:
-            self._admin.rolling.refuse_if_in_progress()
-        self._forget(name)
-        if not needs_unload:
+        """SGLang would wait for the adapter's running requests under its lock, and no evicted adapter could return.
+
+        So this begins the unload as SGLang does, waits without a lock, and lets SGLang complete it.
+        """
+        name, registry = change.name, self._manager.lora_registry
+        begun_unloads: dict[str, str] = self._manager.pending_lora_unloads
+        async with self._changing:
+            if self._is_loaded(name):
+                self._admin.rolling.refuse_if_in_progress()
+                begun_unloads[name] = await registry.unregister(name)
+            self._forget(name)
+        if name not in begun_unloads:
             return
-        if not change.path:  # routers learn of it now, because SGLang waits for the adapter's running requests
-            state.changes[name] = change
+        if not change.path:  # so that routers refuse its requests from now on
+            self._state.changes[name] = change
         self._save()
-        reply = await self._unload(UnloadLoRAAdapterReqInput(lora_name=name))
+        await registry.wait_for_unload(begun_unloads[name])
+        async with self._changing:
+            reply = await self._unload(UnloadLoRAAdapterReqInput(lora_name=name))
         if not reply.success:
             raise _ChangeFailedError(reply.error_message)
 
     async def _add(self, change: AdapterChange) -> None:
         load = LoadLoRAAdapterReqInput(lora_name=change.name, lora_path=change.path, pinned=change.pinned)
-        reply = await self._load_files(load, change.digest)
-        if not reply.success:
-            raise _ChangeFailedError(reply.error_message)
-        self._note_loaded(load)
+        async with self._changing:
+            reply = await self._load_files(load, change.digest)
+            if not reply.success:
+                raise _ChangeFailedError(reply.error_message)
+            self._note_loaded(load)
 
     # ---- routes --------------------------------------------------------------------------------------------------
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 
 import msgspec
@@ -34,6 +35,9 @@ class MockAdapters:
         self.report = AdapterReport(str(next(_REVISIONS)), "m", self.loaded) if is_ours else None
         #: how many bytes the responses to polls have had
         self.polled_bytes = 0
+        #: whether the fleet's changes get no response, and how many wait for one
+        self.hangs = False
+        self.open_calls = 0
 
     def routes(self) -> list[web.RouteDef]:
         routes = [web.post("/load_lora_adapter", self._load), web.post("/unload_lora_adapter", self._unload)]
@@ -93,6 +97,10 @@ class MockAdapters:
 
     async def _change(self, request: web.Request) -> web.Response:
         changes = msgspec.json.decode(await request.read(), type=list[AdapterChange])
+        self.open_calls += 1
+        while self.hangs:
+            await asyncio.sleep(0.005)
+        self.open_calls -= 1
         return web.Response(body=msgspec.json.encode([*map(self.apply, changes)]))
 
     def apply(self, change: AdapterChange) -> ChangeResult:

@@ -160,6 +160,16 @@ async def test_result_names_the_worker_that_refuses_and_the_one_that_is_away() -
         assert "--worker-admin-api-key" in response.json()["error_message"]
 
 
+async def test_call_does_not_wait_for_a_worker_that_is_lost_meanwhile() -> None:
+    async with pods(2) as workers, in_front_of(workers) as ours:
+        workers[1].lora.hangs = True
+        call = ours.begin("/load_lora_adapter", {"lora_name": "a", "lora_path": "/old"})
+        await eventually(lambda: workers[1].lora.open_calls)
+        ours.core.workers.kill(1, ours.workers[1].epoch, "it hangs")
+        assert results(await asyncio.wait_for(call.end(), 20)) == ["done", "pending"] and call.status == 200
+        workers[1].lora.hangs = False
+
+
 @pytest.mark.parametrize("path", ["/load_lora_adapter", "/unload_lora_adapter"])
 async def test_change_needs_an_admin_and_a_valid_body(path: str) -> None:
     async with pods(1) as workers, in_front_of(workers, admin_key_optional=False) as ours:

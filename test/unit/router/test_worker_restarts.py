@@ -504,6 +504,19 @@ async def test_request_waits_for_the_only_worker_with_its_adapter_while_that_is_
         assert await result == RIGHT and ours.tries == [1, 1]
 
 
+async def test_request_waits_for_its_adapters_restart_and_is_refused_after_its_unload(fleet) -> None:
+    async with fleet(info=LORA) as ours:
+        await load_adapter(ours, 0)
+        await restart(ours, 0)
+        result = ours.ask(tokens=2, adapter="a")
+        await eventually(lambda: len(ours.failover.dispatcher.waiting))
+        await load_adapter(ours, 0)
+        assert await result == RIGHT
+        ours.workers[0].lora.unload("a")
+        await eventually(lambda: not known(ours, 0).lifecycle.adapters["a"].is_served)
+        assert (await ours.ask(tokens=2, adapter="a")).status == 400 and ours.tries == [1, 0]
+
+
 @pytest.mark.parametrize(("adapter", "expected"), [("a", {"unknown_weights"}), (None, set())])
 async def test_failover_is_marked_if_the_stream_has_an_adapter_that_may_be_retrained(fleet, adapter, expected) -> None:
     async with fleet(info=LORA) as ours:

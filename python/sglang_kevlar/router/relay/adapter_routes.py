@@ -48,7 +48,7 @@ async def change(adapters: AdapterSync, request: HttpRequest, is_load: bool) -> 
 
 def with_fleet_adapters(body: bytes, adapters: AdapterSync) -> bytes:
     """``body``: one worker's response to ``/v1/models``. It keeps the adapters that no poll has shown yet."""
-    served = {name: path for name in adapters.names() if (path := adapters.served_path(name)) is not None}
+    served = {name: path for name in adapters.holders_by_name() if (path := adapters.served_path(name)) is not None}
 
     def may_be_served(name: str) -> bool:
         return name in served or adapters.is_unknown(name)

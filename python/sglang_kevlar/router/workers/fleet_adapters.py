@@ -55,11 +55,18 @@ class AdapterSync:
         """``workers``: the current ones. ``on_change``: called when other workers may have an adapter than before."""
         self._args = args
         self._workers = workers
-        self._on_change = on_change
+        self._report_change = on_change
         self.fleet = FleetAdapters()
         self._last: dict[ExternalWorker, WorkerAdapters] = {}
         self._search: asyncio.Task[None] | None = None
         self._searched_at = -math.inf
+        self._first_survey: asyncio.Future[Any] | None = None
+        #: the result of `holders_by_name`; None after a change
+        self._holders_by_name: dict[str, list[ExternalWorker]] | None = None
+
+    def _on_change(self) -> None:
+        self._holders_by_name = None
+        self._report_change()
 
     # ---- workers come and go -------------------------------------------------------------------------------------
 
@@ -69,8 +76,10 @@ class AdapterSync:
         await adapters.read()
         if adapters.has_lora and adapters.keeps_versions and not self._last:
             # The first worker to join a new router may be one that has missed a change.
-            others = [each for each in self._workers.values() if each is not worker]
-            await asyncio.gather(*(self._learn_from(each, facts.served_name) for each in others))
+            if self._first_survey is None:
+                surveys = [self._learn_from(each, facts.served_name) for each in self._workers.values()]
+                self._first_survey = asyncio.gather(*surveys)
+            await asyncio.shield(self._first_survey)
         return adapters
 
     async def _learn_from(self, worker: ExternalWorker, model: str) -> None:
@@ -93,10 +102,12 @@ class AdapterSync:
         """Call this before the failover core learns of the loss, so that the worker's requests wait."""
         if (adapters := self._last.get(worker)) is not None:
             self.fleet.await_adapters(adapters.known, clock.monotonic(), math.inf)
+            self._holders_by_name = None
 
     def on_forgotten(self, worker: ExternalWorker) -> None:
         """A controller has --hold-timeout to load the worker's former adapters again."""
         if (adapters := self._last.pop(worker, None)) is not None:
+            self._holders_by_name = None
             self.fleet.limit_wait(adapters.known, clock.monotonic() + self._args.hold_timeout)
 
     def _ready(self) -> dict[ExternalWorker, WorkerAdapters]:
@@ -114,6 +125,9 @@ class AdapterSync:
     async def look_for(self, name: str) -> None:
         """If no worker is known to have an adapter, ask them all. It may have been loaded since the last poll."""
         if self.fleet.holders(name, self._known()) or not any(each.has_lora for each in self._ready().values()):
+            return
+        # An unknown name may be no adapter at all, as in Ollama's "qwen3:8b". The workers decide about it.
+        if clock.monotonic() < self._searched_at + MIN_SEARCH_INTERVAL_S and self.is_unknown(name):
             return
         if self._search is None:
             self._search = asyncio.ensure_future(self._search_soon())
@@ -198,29 +212,32 @@ class AdapterSync:
 
     # ---- reports -------------------------------------------------------------------------------------------------
 
-    def served_path(self, name: str) -> str | None:
-        """From which the adapter was loaded; None if no worker would get its requests."""
-        known = self._known()
-        holder = min(self.fleet.holders(name, known), key=lambda worker: worker.id, default=None)
-        return None if holder is None else known[holder][name].path
-
     def is_unknown(self, name: str) -> bool:
         return self.fleet.absence(name, self._known().values(), clock.monotonic()) is Absence.UNKNOWN
 
-    def names(self) -> list[str]:
-        """Those that a worker has, or should have."""
-        served = {name for known in self._known().values() for name, each in known.items() if each.is_served}
-        return sorted(served.union(filter(self.fleet.wants, self.fleet.changes)))
+    def holders_by_name(self) -> dict[str, list[ExternalWorker]]:
+        """Has every adapter that a worker has, or should have."""
+        if self._holders_by_name is None:
+            known = self._known()
+            names = {name for adapters in known.values() for name, each in adapters.items() if each.is_served}
+            names.update(filter(self.fleet.wants, self.fleet.changes))
+            self._holders_by_name = {
+                name: sorted(self.fleet.holders(name, known), key=lambda worker: worker.id) for name in sorted(names)
+            }
+        return self._holders_by_name
+
+    def served_path(self, name: str) -> str | None:
+        """From which the adapter was loaded; None if no worker would get its requests."""
+        holders = self.holders_by_name().get(name)
+        return self._last[holders[0]].known[name].path if holders else None
 
     def status(self) -> dict[str, Any]:
         """For /kevlar/status, by name: the groups that get its requests, and why others have failed to load it."""
-        known, ready = self._known(), self._ready()
-        adapters = {
-            name: {
-                "groups": sorted(worker.id for worker in self.fleet.holders(name, known)),
-                "is_for_all": self.fleet.wants(name),
-                "errors": {str(g.id): each.failures[name][1] for g, each in ready.items() if name in each.failures},
-            }
-            for name in self.names()
+        adapters: dict[str, Any] = {
+            name: {"groups": [worker.id for worker in holders], "is_for_all": self.fleet.wants(name), "errors": {}}
+            for name, holders in self.holders_by_name().items()
         }
+        for worker, each in self._ready().items():
+            for name in each.failures.keys() & adapters.keys():
+                adapters[name]["errors"][str(worker.id)] = each.failures[name][1]
         return {"adapters": adapters} if adapters else {}

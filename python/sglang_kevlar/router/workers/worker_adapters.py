@@ -90,6 +90,7 @@ class WorkerAdapters:
         self._reading = asyncio.Lock()
         self._reads_begun = 0
         self._applying = asyncio.Lock()
+        self._closed: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._catch_up: asyncio.Task[None] | None = None
         #: `FleetAdapters.revision` and `known` when the last catch-up began
         self._compared: tuple[int, object] = (0, None)
@@ -117,6 +118,7 @@ class WorkerAdapters:
         self._start_catch_up()
 
     def close(self) -> None:
+        self._closed.cancel()
         if self._catch_up is not None:
             self._catch_up.cancel()
 
@@ -239,7 +241,14 @@ class WorkerAdapters:
         """Give the worker a new change. Raises OSError if it is unknown whether the worker has applied it."""
         if not self.has_lora:
             return ChangeResult(error="the worker runs without --enable-lora")
-        [result] = await self._apply([change])
+        applying = asyncio.ensure_future(self._apply([change]))
+        try:
+            await asyncio.wait([applying, self._closed], return_when=asyncio.FIRST_COMPLETED)
+            if not applying.done():
+                raise ConnectionError("the worker was lost")
+        finally:
+            applying.cancel()
+        [result] = applying.result()
         await self.read()
         if result.applied is not None and result.applied.version != change.version:
             return ChangeResult(error="a later call has changed the adapter")
@@ -248,9 +257,10 @@ class WorkerAdapters:
     async def _apply(self, changes: Sequence[AdapterChange]) -> list[ChangeResult]:
         if not changes:
             return []
-        async with asyncio.timeout(self._args.control_timeout), self._applying:
+        async with asyncio.timeout(self._args.control_timeout):
             if not self.keeps_versions:
-                return [await self._apply_by_sglang(change) for change in changes]
+                async with self._applying:
+                    return [await self._apply_by_sglang(change) for change in changes]
             try:
                 results = msgspec.convert(await self._call(CHANGES_PATH, changes), list[ChangeResult])
             except (WorkerRefusedError, msgspec.ValidationError) as error:
