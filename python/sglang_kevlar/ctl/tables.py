@@ -14,18 +14,12 @@ _AUDIT_KINDS = {"kv": "KV cache", "known_answer": "known answer"}
 
 
 def format_groups(status: Json) -> str:
-    head = ["GROUP", "ROLE", "STATE", "EPOCH", "PIDS", "RUNNING", "QUEUED"]
-    head += ["KV REPLICA", "LAG", "WEIGHTS", "HOST", "LINK", "KV COVERED"]
-    rows = [_group(group) for group in status["groups"]]
-    if any(group.get("protection") for group in status["groups"]):
-        head.append("PROTECTION")
-        rows = [[*row, _cell(group.get("protection"))] for row, group in zip(rows, status["groups"], strict=True)]
     engine = f"on SGLang {_cell(status['upstream'])}" if status.get("upstream") else "without SGLang"
     lines = [
         f"SGLang-Kevlar {_cell(status.get('version'))} {engine}, up "
         f"{_seconds(status.get('uptime_s'))}, {_waiting(status)}",
         "",
-        _table(head, rows),
+        _groups(status["groups"]),
     ]
     if len({group.get("version") for group in status["groups"]} - {None, ""}) > 1:
         lines += ["", "groups run different versions: " + ", ".join(_version(group) for group in status["groups"])]
@@ -49,6 +43,16 @@ def format_groups(status: Json) -> str:
         lines += ["", _devices(quarantined)]
     lines += [_layout(layout) for layout in status.get("layouts", []) if layout["displaced"] or layout["reason"]]
     return "\n".join(lines)
+
+
+def _groups(groups: Sequence[Json]) -> str:
+    head = ["GROUP", "ROLE", "STATE", "EPOCH", "PIDS", "RUNNING", "QUEUED"]
+    head += ["KV REPLICA", "LAG", "WEIGHTS", "HOST", "LINK", "KV COVERED"]
+    rows = [_group(group) for group in groups]
+    if any(group.get("protection") for group in groups):
+        head.append("PROTECTION")
+        rows = [[*row, _cell(group.get("protection"))] for row, group in zip(rows, groups, strict=True)]
+    return _table(head, rows)
 
 
 def _waiting(status: Json) -> str:

@@ -66,7 +66,7 @@ logger = logging.getLogger(__name__)
 #: Paths that probes, Prometheus, the dashboard and routers poll, and that would flood the access log.
 PROBES = (
     *("/ready", "/readiness", "/liveness", "/health", "/metrics", "/kevlar/status", "/kevlar/history"),
-    *("/v1/loads", "/v1/models", "/model_info", "/get_model_info"),
+    *("/v1/loads", "/v1/models", "/model_info", "/get_model_info", "/kevlar/handover"),
 )
 
 _PREFETCH_ENV = "SGLANG_ENABLE_WEIGHT_PAGE_CACHE_PREFETCH"
