@@ -188,6 +188,16 @@ async def test_unmodified_worker_that_restarts_within_its_epoch_catches_up() -> 
         await eventually(lambda: "a" in workers[0].adapters)
 
 
+async def test_pod_of_an_earlier_release_follows_like_an_unmodified_worker() -> None:
+    async with pods(2) as workers:
+        await workers[0].die()
+        workers[0].reports_adapters = False
+        await workers[0].start()
+        async with in_front_of(workers) as ours:
+            assert results(await load(ours, "a", "/old")) == ["done"] * 2
+            assert await files_used(ours, workers, "a") == [{"old"}] * 2
+
+
 async def test_router_does_not_bring_back_what_another_has_unloaded_on_unmodified_workers() -> None:
     async with pods(2, are_ours=False) as workers, in_front_of(workers) as one, in_front_of(workers) as other:
         await load(one, "a", "/old")

@@ -80,8 +80,9 @@ class WorkerAdapters:
         self.facts = facts
         self._fleet = fleet
         self._on_change = on_change
-        #: whether it sends an `AdapterReport`, which our servers before 0.6.0 do not
+        #: whether it sends an `AdapterReport`: our servers do from 0.6.0 on, unless a proxy blocks the route
         self.keeps_versions = facts.is_kevlar
+        self._has_reported = False
         self._process = process_of(facts.info)
         is_same_process = earlier is not None and earlier._process == self._process and "startup_time" in facts.info
         #: what is known until `begin`
@@ -141,11 +142,12 @@ class WorkerAdapters:
 
     async def _read_report(self) -> None:
         status, body = await get(self.http, f"{REPORT_PATH}?known={self._source or ''}")
-        if status == 404:
+        if status in (403, 404) and not self._has_reported:  # later, it would be a proxy's while the worker is down
             self.keeps_versions = False
             await self._read_listing()
         elif status == 200:
             report = msgspec.json.decode(body, type=AdapterReport)
+            self._has_reported = True
             self._note(_Outcome(from_report(report), report.revision, [*report.changes.values()]))
 
     async def _read_listing(self) -> None:
