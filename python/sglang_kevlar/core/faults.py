@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
+from sglang_kevlar.core.adapter_holders import without_other_adapters
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 
 #: How long a request waits at a worker whose queue is full.
@@ -137,6 +138,13 @@ _RULES = {
 }
 
 
+def _final_refusal(fault: Fault) -> Decision:
+    """The client gets what the worker has sent, unless that names the worker's other adapters."""
+    if fault.kind is FaultKind.NO_ADAPTER and (message := without_other_adapters(fault.message)) != fault.message:
+        return Decision(Step.END, failure=Failure(400, message, "invalid"))
+    return Decision(Step.PASS_ON)
+
+
 class AttemptBudget:
     """The faults that one request has met, on all its workers."""
 
@@ -178,7 +186,7 @@ class AttemptBudget:
             # A stream that was preempted needs a new attempt, to count as waiting for a place again.
             decision = Decision(Step.MIGRATE, at.group) if at.was_running else self._wait(fault, at, now)
         else:
-            decision = Decision(Step.PASS_ON)
+            decision = _final_refusal(fault)
         self.has_passed_on |= decision.step is Step.PASS_ON
         if fault.is_returnable and decision.step is Step.MIGRATE:
             self._output_at_abort = at.output

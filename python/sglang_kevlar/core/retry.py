@@ -20,11 +20,9 @@ from http import HTTPStatus
 from typing import Any
 
 from sglang_kevlar.core import clock
-from sglang_kevlar.core.adapter_holders import without_other_adapters
 from sglang_kevlar.core.connected_groups import ConnectedGroups
 from sglang_kevlar.core.dispatcher import Dispatcher
-from sglang_kevlar.core.failure import Failure
-from sglang_kevlar.core.faults import RETURNABLE_ABORT, AttemptBudget, Decision, Fault, FaultKind, Situation, Step
+from sglang_kevlar.core.faults import RETURNABLE_ABORT, AttemptBudget, Fault, FaultKind, Situation, Step
 from sglang_kevlar.core.finish_reasons import Reason, is_internal_error, is_non_finite
 from sglang_kevlar.core.group_limits import PROMPT_MARGIN_TOKENS
 from sglang_kevlar.core.groups import WorkerGroups
@@ -84,8 +82,6 @@ class Retries:
             fault = replace(fault, kind=FaultKind.QUEUE_FULL)  # it waits, where a few quick retries would end it
         request.budget = request.budget or AttemptBudget()
         decision = request.budget.decide(fault, self._situation(request, attempt.group, fault), clock.monotonic())
-        if fault.kind is FaultKind.NO_ADAPTER and decision.step is Step.PASS_ON:
-            decision = _naming_no_other_adapter(fault)
         if decision.is_counted:
             dispatcher.journal.count_resend(entry)
             _log_retry(request, attempt.group if decision.group is None else decision.group, fault.message)
@@ -231,12 +227,6 @@ class Retries:
             self.worker_groups.on_internal_error(group, pending.attempt.epoch, request.fingerprint)
         evidence = f"Request {entry.rid!r} got NaN logits on worker group {group}, and none without cached KV"
         self.discards.request(pending.failed_at, evidence)
-
-
-def _naming_no_other_adapter(fault: Fault) -> Decision:
-    if (message := without_other_adapters(fault.message)) == fault.message:
-        return Decision(Step.PASS_ON)
-    return Decision(Step.END, failure=Failure(HTTPStatus.BAD_REQUEST.value, message, "invalid"))
 
 
 def _note_failure(request: InFlight, reason: Reason, tokens: array[int], is_settled: bool = False) -> None:
