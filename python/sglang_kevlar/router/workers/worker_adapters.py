@@ -80,7 +80,7 @@ class WorkerAdapters:
         self.facts = facts
         self._fleet = fleet
         self._on_change = on_change
-        #: whether it sends an `AdapterReport`: our servers do from 0.6.0 on, unless a proxy blocks the route
+        #: whether it sends an `AdapterReport`: our current servers do, unless a proxy blocks the route
         self.keeps_versions = facts.is_kevlar
         self._has_reported = False
         self._process = process_of(facts.info)
