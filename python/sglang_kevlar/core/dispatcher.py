@@ -66,9 +66,9 @@ def owes_abort(request: InFlight) -> bool:
 def _may_change_adapter(request: InFlight, target: GroupLifecycle) -> bool:
     """Whether ``target`` may have other files under the name of the request's adapter.
 
-    Our own groups all have the same. For a relayed stream, only its record shows that (`router.relay.attempt`).
+    Our own groups all have the same. For a relayed stream, its record may show that too (`router.relay.attempt`).
     """
-    if request.adapter is None or request.is_relayed:
+    if request.is_relayed or request.compare_adapter(target) is Match.EQUAL:
         return False
     return any(not group.known.is_supervised for group in (request.ran_on, target) if group is not None)
 
@@ -711,6 +711,8 @@ class Dispatcher(Generic[RequestT]):
         entry, call, journal = request.entry, request.call, self.journal
         if request.is_lent:
             return  # its borrower does this
+        if request.adapter is not None and not request.delivered_tokens:
+            entry.adapter_digest = target.adapter_digest(request.adapter)
         if (needed := request.needed_weights) is not None:
             match = needed.compare(target.identity)
             assert match is not Match.DIFFERENT, f"request {entry.rid} continues with other weights"

@@ -78,6 +78,11 @@ class Eligibility:
         serving = self.groups.router.groups
         return bool(serving) and not _continuing(request, serving)
 
+    def has_lost_adapter(self, request: InFlight) -> bool:
+        """Whether a serving group has other files for the adapter on which this response began."""
+        serving = (load.lifecycle for load in self.groups.router.groups.values())
+        return any(request.compare_adapter(each) is Match.DIFFERENT for each in serving)
+
     def may_get_weights(self, request: InFlight) -> bool:
         """Whether a group has the weights on which this response began, or is due back and may have them then.
 
@@ -215,8 +220,10 @@ class Eligibility:
             return loads
 
         def is_certain(target: GroupLifecycle) -> bool:
-            is_equal = request.adapter is None and needed.compare(target.identity) is Match.EQUAL
-            return target is home or is_equal or _have_compared_files(home, target)
+            if target is home or (home.known.is_supervised and target.known.is_supervised):
+                return True
+            has_weights = needed.compare(target.identity) is Match.EQUAL or _holds_kv_of(home, target)
+            return has_weights and request.compare_adapter(target) is Match.EQUAL
 
         return {group: load for group, load in loads.items() if is_certain(load.lifecycle)}
 
@@ -260,11 +267,9 @@ def _can_finish_streams(lifecycle: GroupLifecycle) -> bool:
     return lifecycle.is_up_to_date and not (is_stuck or is_drain_due or lifecycle.is_updating_weights)
 
 
-def _have_compared_files(one: GroupLifecycle, other: GroupLifecycle) -> bool:
-    """Whether the groups are known to be equal without a probe: both are this server's, or one holds the other's KV."""
-    if one.sibling is not None and other.sibling is not None:
-        return one.sibling.holder == other.sibling.server
-    return one.known.is_supervised and other.known.is_supervised
+def _holds_kv_of(home: GroupLifecycle, target: GroupLifecycle) -> bool:
+    """Whether ``target`` is the sibling that holds the KV of ``home``. They have then compared their weights."""
+    return home.sibling is not None and target.sibling is not None and home.sibling.holder == target.sibling.server
 
 
 def _can_replace(target: Channel, source: Channel) -> bool:
@@ -307,6 +312,8 @@ def _continuing(request: InFlight, loads: Loads) -> Loads:
 
 def _may_continue(request: InFlight, needed: WeightsIdentity, target: GroupLifecycle) -> bool:
     """An outdated worker is known to differ from the current ones, even where label and probe do not show it."""
+    if request.delivered_tokens and request.compare_adapter(target) is Match.DIFFERENT:
+        return False
     if target.known.is_outdated and "outdated_weights" not in request.entry.marks:
         return needed.compare(target.identity) is Match.EQUAL
     return not needed.differs_from(target.identity)

@@ -183,6 +183,11 @@ class GroupLifecycle:
             return CHANGING
         return WeightsName(f"{self.weights} {self.identity.fingerprint}".rstrip())
 
+    def adapter_digest(self, name: str) -> str:
+        """That of the files with which an external worker serves an adapter; empty if it is unknown."""
+        known = self.adapters.get(name)
+        return known.digest if known is not None and known.is_served else ""
+
     def note_missing_adapter(self, name: str) -> None:
         """The group has refused a request for this adapter. The next poll shows whether it has the adapter again."""
         if name in self.adapters and self.adapters[name].is_served:

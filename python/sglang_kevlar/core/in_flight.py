@@ -20,7 +20,7 @@ from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.queue_report import Precedence
 from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.core.takeover_state import TakeoverState
-from sglang_kevlar.core.weights_identity import WeightsIdentity
+from sglang_kevlar.core.weights_identity import Match, WeightsIdentity
 from sglang_kevlar.core.weights_name import WeightsName
 from sglang_kevlar.pod_protocol.request_report import RequestReport
 
@@ -201,6 +201,15 @@ class InFlight(ABC):
         """The id of the LoRA adapter with which it runs."""
         return None
 
+    def compare_adapter(self, group: GroupLifecycle) -> Match:
+        """Compare the files of its adapter with those that an external worker reports under that name."""
+        if self.adapter is None:
+            return Match.EQUAL
+        own, there = self.entry.adapter_digest, group.adapter_digest(self.adapter)
+        if not own or not there:
+            return Match.UNKNOWN
+        return Match.EQUAL if own == there else Match.DIFFERENT
+
     @property
     def shows_progress(self) -> bool:
         """False if the request may have been running for long without any output."""
@@ -255,6 +264,7 @@ class InFlight(ABC):
         identity = self.identity
         return TakeoverState(
             identity=identity if identity.probe is None else replace(identity, probe=identity.probe.summary()),
+            adapter_digest=entry.adapter_digest,
             cached_tokens=entry.cached_tokens,
             correct_drafts=entry.correct_drafts,
             redirects=entry.redirects,

@@ -117,6 +117,9 @@ class Entry:
     was_held: bool = False
     #: the weights that have computed the tokens of its earlier attempts; see `InFlight.identity`
     identity: WeightsIdentity = WeightsIdentity()  # noqa: RUF009
+    #: Of the adapter's files on which its response began, if an external worker has reported it; otherwise empty.
+    #: Our servers refuse the request if they have other files (`RouterAttempt.adapter_digest`).
+    adapter_digest: str = ""
     versions: VersionStarts = ()
     #: whether a trainer has updated the weights or their version under it, so that only ``weights`` says where it runs
     spans_update: bool = False
@@ -345,6 +348,7 @@ class Journal:
         """Another frontend, which was lost, had given ``tokens`` to the client. The request is on no group yet."""
         assert self._entries.get(entry.rid) is entry and entry.attempt is None
         entry.identity = entry.identity.followed_by(state.identity)
+        entry.adapter_digest = state.adapter_digest
         self.note_reported(entry, state.cached_tokens, state.correct_drafts)
         entry.redirects = state.redirects
         # The strikes that would refund these migrations are lost with their frontend.

@@ -104,7 +104,8 @@ class Retries:
         self.groups.channel(request.attempt.group).lifecycle.note_missing_adapter(adapter)
         has_attempts = dispatcher.journal.attempts_left(request.entry) > 0
         may_try_again = has_attempts and dispatcher.eligibility.may_migrate(request)
-        if not (may_try_again and self.worker_groups.adapters.wants(adapter)):
+        may_be_replaced = bool(request.entry.adapter_digest) or self.worker_groups.adapters.wants(adapter)
+        if not (may_try_again and may_be_replaced):
             return False
         dispatcher.journal.count_resend(request.entry)
         dispatcher.abort_attempt(request)

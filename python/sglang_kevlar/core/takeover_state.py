@@ -17,6 +17,7 @@ class TakeoverState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     """A request's state at one of its outputs. Each field is that of the same name in its `Entry`."""
 
     identity: WeightsIdentity = WeightsIdentity()
+    adapter_digest: str = ""
     cached_tokens: int = 0
     correct_drafts: list[int] = []
     redirects: int = 0

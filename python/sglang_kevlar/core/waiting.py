@@ -126,9 +126,10 @@ class WaitingRequests:
         holders = self._eligibility.adapter_holders(request)
         adapter = request.adapter if holders == frozenset() else holders  # one may come back without the others
         weights = entry.weights, request.needed_weights, request.constraint, "outdated_weights" in entry.marks
+        files = entry.adapter_digest if request.delivered_tokens else ""
         may_start_again = bool(entry.delivered) and request.may_start_again
         suspicion = self._trials.standing(rid), self._trials.needs_canary(request)
-        return weights, may_start_again, size_class, lenders, adapter, suspicion
+        return weights, may_start_again, size_class, lenders, adapter, files, suspicion
 
     # ---- which request may go ------------------------------------------------------------------------------------
 
@@ -276,7 +277,7 @@ class WaitingRequests:
             request = self._in_flight[held.rid]
             waited = f"waited {timeout_s:g} s for a worker group to serve it"
             if self._eligibility.lacks_weights(request):
-                waited += f"; {WEIGHTS_GONE}"
+                waited += f"; {self._why_weights_are_gone(request)}"
             elif self._eligibility.adapter_holders(request) == frozenset():
                 waited += f"; none has the LoRA adapter {request.adapter!r} now"
             elif self._groups.limits.steps and self._groups.router.any_serves():
@@ -302,7 +303,13 @@ class WaitingRequests:
 
         while (held := self.queue.first(is_hopeless)) is not None:
             self.remove(held.rid)
-            yield self._in_flight[held.rid], Failure(500, f"request {held.rid}: {WEIGHTS_GONE}", "weights")
+            request = self._in_flight[held.rid]
+            yield request, Failure(500, f"request {held.rid}: {self._why_weights_are_gone(request)}", "weights")
+
+    def _why_weights_are_gone(self, request: InFlight) -> str:
+        if self._eligibility.has_lost_adapter(request):
+            return f"its LoRA adapter {request.adapter!r} was replaced, and no worker has the files on which it began"
+        return WEIGHTS_GONE
 
     def take_without_adapter(self) -> Iterator[tuple[InFlight, Failure]]:
         """Remove the requests whose adapter has been unloaded."""

@@ -10,29 +10,42 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 from typing import NamedTuple
+from urllib.parse import quote, unquote
 
 import msgspec
 
-#: The attempt's secret, and after it `_SUSPECT` if that applies. The router forwards no client's header of this name.
+#: The attempt's secret, and after it those of the words below that apply. The router forwards no client's header of
+#: this name.
 ATTEMPT_HEADER = b"x-kevlar-attempt"
 _SUSPECT = b"suspect"
+_ADAPTER = b"adapter="
 
 
 class RouterAttempt(NamedTuple):
     secret: bytes
     #: whether another server has failed under the request, for no known cause
     is_suspect: bool = False
+    #: The files that the router expects for the request's LoRA adapter; empty if any will do. It may not know yet that
+    #: they were replaced, and a response must not continue with others.
+    adapter_digest: str = ""
 
     @classmethod
     def of(cls, headers: Iterable[tuple[bytes, bytes]]) -> RouterAttempt | None:
         """None if the request is not from our router, or is from one that reads no `RequestReport`."""
         words = next((value.split() for name, value in headers if name == ATTEMPT_HEADER), None)
-        return cls(words[0], _SUSPECT in words[1:]) if words else None
+        if not words:
+            return None
+        digest = next((word.removeprefix(_ADAPTER) for word in words[1:] if word.startswith(_ADAPTER)), b"")
+        return cls(words[0], _SUSPECT in words[1:], unquote(digest))
 
     @property
     def header_line(self) -> bytes:
-        value = b"%b %b" % (self.secret, _SUSPECT) if self.is_suspect else self.secret
-        return b"%b: %b\r\n" % (ATTEMPT_HEADER, value)
+        words = [self.secret]
+        if self.is_suspect:
+            words.append(_SUSPECT)
+        if self.adapter_digest:
+            words.append(_ADAPTER + quote(self.adapter_digest).encode())
+        return b"%b: %b\r\n" % (ATTEMPT_HEADER, b" ".join(words))
 
     @property
     def name(self) -> str:

@@ -39,6 +39,7 @@ from sglang_kevlar.pod_protocol.adapter_report import (
     forget_old_unloads,
 )
 from sglang_kevlar.pod_protocol.outage import ROUTER_HEADER
+from sglang_kevlar.pod_protocol.request_report import RouterAttempt
 from sglang_kevlar.upstream.adapter import http_api
 from sglang_kevlar.weights.adapter_replay import FROM_TENSORS
 from sglang_kevlar.weights.admin import WeightsAdmin
@@ -49,6 +50,8 @@ logger = logging.getLogger(__name__)
 #: Routers of every release know this wording of SGLang's, and try another worker.
 _NOT_LOADED = "The following requested LoRA adapters are not loaded: {}"
 _is_for_router: ContextVar[bool] = ContextVar("is_for_router", default=False)
+#: `RouterAttempt.adapter_digest`
+_expected_digest: ContextVar[str] = ContextVar("expected_digest", default="")
 #: whether SGLang is resolving the adapters of a request, so that a load is a reload
 _is_resolving: ContextVar[bool] = ContextVar("is_resolving", default=False)
 
@@ -106,6 +109,8 @@ class ServedAdapters:
     def note_caller(request: Request | None) -> None:
         """Call this in the task of each client's request."""
         _is_for_router.set(request is not None and ROUTER_HEADER.decode() in request.headers)
+        attempt = None if request is None else RouterAttempt.of(request.headers.raw)
+        _expected_digest.set("" if attempt is None else attempt.adapter_digest)
 
     def _read_saved(self) -> None:
         with suppress(OSError):
@@ -162,6 +167,16 @@ class ServedAdapters:
             raise ValueError(without_other_adapters(str(error))) from None
         finally:
             _is_resolving.reset(token)
+        self._check_expected_files(call)
+
+    def _check_expected_files(self, call: Any) -> None:
+        """Raises ValueError if the router expects other files. Of a batch, it knows one adapter."""
+        if not (expected := _expected_digest.get()):
+            return
+        lora_ids = [call.lora_id] if isinstance(call.lora_id, str) else call.lora_id
+        digests = {adapter_copies.adapter_identity(self._paths.adapters, each) for each in set(lora_ids) if each}
+        if digests and digests.isdisjoint((expected, None)):
+            raise ValueError(_NOT_LOADED.format(f"{call.lora_path} was replaced"))
 
     async def _load_or_reload(self, load: LoadLoRAAdapterReqInput, request: Request | None = None) -> LoRAUpdateOutput:
         # The other frontends call the first one only for reloads, and forward their routes over HTTP.

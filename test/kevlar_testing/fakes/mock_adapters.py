@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Iterable
 
 import msgspec
 from aiohttp import web
@@ -16,6 +17,7 @@ from sglang_kevlar.pod_protocol.adapter_report import (
     ChangeResult,
     ServedAdapter,
 )
+from sglang_kevlar.pod_protocol.request_report import RouterAttempt
 
 ADMIN_PATHS = ("/load_lora_adapter", "/unload_lora_adapter", CHANGES_PATH)
 _REVISIONS = itertools.count()
@@ -48,6 +50,12 @@ class MockAdapters:
     def cards(self) -> list[dict[str, str | None]]:
         paths = {name: each.path for name, each in self.loaded.items()}
         return [{"id": name, "parent": "m", "root": paths.get(name)} for name in sorted(self.names - self.unlisted)]
+
+    def serves(self, name: str, headers: Iterable[tuple[bytes, bytes]]) -> bool:
+        attempt = RouterAttempt.of(headers)
+        if name not in self.names or attempt is None or not attempt.adapter_digest:
+            return name in self.names
+        return attempt.adapter_digest == self.loaded[name].digest
 
     def load(self, name: str, path: str, expected: str = "") -> str:
         """Returns the error."""

@@ -132,13 +132,18 @@ def fleets(mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callab
         info: dict[str, Any] | None = None,
         behind: Callable[[StandIn], AbstractAsyncContextManager[Any]] | None = None,
         are_siblings: bool = False,
+        adapter_files: dict[str, str] | None = None,
         **flags: Any,
     ) -> AsyncIterator[Fleet]:
-        """``behind``: starts the proxy in front of one worker. Each of the siblings holds its predecessor's KV."""
+        """``behind``: starts the proxy in front of one worker. Each of the siblings holds its predecessor's KV. With
+        ``adapter_files`` (digests by path), the workers report their adapters as our servers do."""
         # A poll that times out makes a healthy worker suspect, which changes the routing.
         monkeypatch.setattr(monitor, "POLL_TIMEOUT_S", 0.2 if "lease" in flags else FLAGS["lease"])
         async with AsyncExitStack() as stack:
-            workers = [await StandIn(info=info or {}).start() for _ in range(count)]
+            workers = [StandIn(info=info or {}) for _ in range(count)]
+            for worker in workers:
+                worker.adapter_files, worker.reports_adapters = adapter_files or {}, adapter_files is not None
+                await worker.start()
             for worker, following in zip(workers, [*workers[1:], workers[0]], strict=True):
                 stack.push_async_callback(worker.die)
                 if are_siblings:

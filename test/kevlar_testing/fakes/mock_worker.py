@@ -514,7 +514,8 @@ class StandIn:
             await asyncio.sleep(self.encode_s_per_character * len(body["text"]))
             self.silent = False
             return web.json_response({"error": {"message": "too long"}}, status=400)
-        if (adapter := body.get("lora_path")) and self._info.get("enable_lora") and adapter not in self.adapters:
+        adapter = body.get("lora_path")
+        if adapter and self._info.get("enable_lora") and not self.lora.serves(adapter, request.raw_headers):
             message = f"Got LoRA adapter that has never been loaded: {adapter}\nAll loaded adapters: {self.adapters}."
             error = {"error": {"message": message, "code": 400}}
             if not body.get("stream"):

@@ -203,6 +203,7 @@ async def test_router_does_not_bring_back_what_another_has_unloaded_on_unmodifie
         await load(one, "a", "/old")
         assert (await unload(other, "a")).status == 200
         await eventually(lambda: not one.core.workers.adapters.changes)
+        await until_on(one, "a")
         assert (await begin(one, "a").end()).status == 400
 
 

@@ -16,12 +16,16 @@ from kevlar_testing.fakes.relay_world import eventually
 from kevlar_testing.net.worker_proxies import worker_proxy
 from sglang_kevlar.core.weights_identity import Match
 from sglang_kevlar.http_common.group_admin import GroupAdmin
+from sglang_kevlar.pod_protocol.adapter_report import ServedAdapter
+from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD
 from sglang_kevlar.router.workers import monitor, source, weights_probe
 from sglang_kevlar.router.workers.adapters import adapter_of
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
 LORA = {"enable_lora": True}
+#: the arguments of `fleet` for our own pods
+PODS = {"info": LORA | {OFFER_FIELD: None}, "adapter_files": {"/old": "old", "/new": "new"}, "are_siblings": True}
 streamed_or_not = pytest.mark.parametrize(
     "stream", [pytest.param(True, id="streamed"), pytest.param(False, id="whole", marks=pytest.mark.slow)]
 )
@@ -231,8 +235,8 @@ async def test_stream_of_a_removed_worker_moves_only_to_equal_weights(fleet, shi
 
 @pytest.mark.parametrize(("are_siblings", "tries"), [(False, [1, 0]), (True, [1, 1])])
 async def test_worker_that_shuts_down_hands_an_adapters_stream_only_to_its_sibling(fleet, are_siblings, tries) -> None:
-    async with fleet(2, LORA, are_siblings=are_siblings) as ours:
-        await load_adapter(ours, 0, 1)
+    async with fleet(**PODS if are_siblings else {"info": LORA}) as ours:
+        await (load_files(ours, "old", "old") if are_siblings else load_adapter(ours, 0, 1))
         stream = await ours.begin(tokens=10_000, adapter="a")
         ours.workers[0].ends = True
         await eventually(lambda: ours.serving == [1])
@@ -527,6 +531,58 @@ async def test_failover_is_marked_if_the_stream_has_an_adapter_that_may_be_retra
         assert await stream == RIGHT and ours.tries == [1, 1]
         assert await ours.ask(tokens=2, adapter=adapter) == RIGHT
         assert marks == [expected, set()]
+
+
+async def load_files(ours: Fleet, *files: str) -> None:
+    """Give each pod its files for the adapter, by a direct call."""
+    for worker, digest in zip(ours.workers, files, strict=True):
+        worker.lora.unload("a")
+        worker.lora.load("a", f"/{digest}")
+    await eventually(lambda: all(known(ours, n).lifecycle.adapter_digest("a") == each for n, each in enumerate(files)))
+
+
+async def test_stream_resumes_unmarked_on_the_pod_that_has_the_files_of_its_adapter(fleet) -> None:
+    async with fleet(3, **PODS) as ours:
+        await load_files(ours, "old", "old", "old")
+        marks, stream = marks_of_responses(ours), await ours.begin(tokens=200, adapter="a")
+        await load_files(ours, "old", "new", "old")
+        await ours.workers[0].die()
+        assert await stream == RIGHT and ours.tries == [1, 0, 1] and marks == [set()]
+
+
+@pytest.mark.parametrize("is_polled", [True, False])
+async def test_stream_of_a_lost_pod_ends_with_an_error_if_its_adapter_was_replaced(fleet, is_polled: bool) -> None:
+    async with fleet(**PODS) as ours:
+        await load_files(ours, "old", "old")
+        stream = await ours.begin(tokens=1000, adapter="a")
+        other = ours.workers[1].lora
+        if is_polled:
+            await load_files(ours, "old", "new")
+        else:  # the router learns of it only from the refusal
+            other.loaded["a"] = ServedAdapter("/new", digest="new")
+        await ours.workers[0].die()
+        result = await stream
+        assert result.status == 500 and "adapter 'a' was replaced" in result.message
+        assert not ours.workers[1].adapters_used
+
+
+async def test_new_request_gets_the_files_that_the_router_has_not_seen_yet(fleet) -> None:
+    async with fleet(1, **PODS) as ours:
+        await load_files(ours, "old")
+        ours.workers[0].lora.loaded["a"] = ServedAdapter("/new", digest="new")
+        assert await ours.ask(tokens=2, adapter="a") == RIGHT
+        assert ours.tries == [2] and ours.workers[0].adapters_used == ["new"]
+
+
+@pytest.mark.parametrize(("files", "tries"), [("old", [1, 1]), ("new", [1, 0])])
+async def test_drain_moves_a_stream_to_its_kv_only_if_that_pod_has_equal_files(fleet, files: str, tries) -> None:
+    async with fleet(**PODS) as ours:
+        await load_files(ours, "old", "old")
+        stream = await ours.begin(tokens=200, adapter="a")
+        await load_files(ours, "old", files)
+        drain(ours, 0, 0.0)
+        await ours.failover.drainer.migrate_away(0)
+        assert await stream == RIGHT and ours.tries == tries
 
 
 @pytest.mark.slow

@@ -74,6 +74,7 @@ NOT_CARRIED = {
 #: no field has its default
 STATE = TakeoverState(
     identity=WeightsIdentity(label="v2", fingerprint="w"),
+    adapter_digest="files",
     cached_tokens=7,
     correct_drafts=[0, 2],
     redirects=2,

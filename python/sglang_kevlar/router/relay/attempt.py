@@ -16,6 +16,7 @@ from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure
 from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.journal import Attempt
 from sglang_kevlar.core.marks import why_truncated
+from sglang_kevlar.core.weights_identity import Match
 from sglang_kevlar.http_common import response_marks
 from sglang_kevlar.http_common.midstream_errors import is_stream
 from sglang_kevlar.observability.events import FailoverEvents
@@ -426,8 +427,8 @@ class RelayAttempt(ChannelTask):
             self._worker.event_end = stream.event_end
             self._worker.on_marks = partial(self._context.failover.journal.add_marks, self._entry)
             if not await self._resume_from_record(stream):
-                # Only a record shows that an adapter of the same name has the same files on another worker.
-                if self._request.adapter is not None and self._entry.redirects:
+                has_same_adapter = self._request.compare_adapter(self._channel.lifecycle) is Match.EQUAL
+                if self._entry.redirects and not has_same_adapter:
                     self._context.failover.journal.add_mark(self._entry, "unknown_weights", UNKNOWN_ADAPTER)
                 if self._request.has_linked_media:
                     self.mark_approximate(UNCHECKED_MEDIA)

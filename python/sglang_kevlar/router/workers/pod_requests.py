@@ -40,7 +40,8 @@ class PodRequests:
         self._lent: dict[str, _Progress] = {}
 
     def header_line(self, request: InFlight, wire_rid: str) -> bytes:
-        return RouterAttempt(self._secret_of(wire_rid), _has_failed_elsewhere(request)).header_line
+        secret = self._secret_of(wire_rid)
+        return RouterAttempt(secret, _has_failed_elsewhere(request), request.entry.adapter_digest).header_line
 
     def _secret_of(self, wire_rid: str) -> bytes:
         return hashlib.blake2b(wire_rid.encode(), key=self._key, digest_size=12).hexdigest().encode()
