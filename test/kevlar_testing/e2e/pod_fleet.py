@@ -68,9 +68,20 @@ class PodFleet:
     def remove_signalled(self) -> None:
         """A container's shared memory goes with it."""
         for index, pids in self._signalled.items():
-            _signal_all(pids, signal.SIGKILL)
-            for file in shared_memory.DIRECTORY.glob(f"*{self._launch_ids[index]}*"):
-                file.unlink(missing_ok=True)
+            _remove_container(pids, self._launch_ids[index])
+
+
+def kill_pod(pod: KevlarPod) -> None:
+    """End all of a pod's processes at once."""
+    launch_id, pids = pod.server.launch_id(), [pod.server.process.pid, *pod.server.descendants()]
+    _signal_all(pids, signal.SIGSTOP)
+    _remove_container(pids, launch_id)
+
+
+def _remove_container(pids: Sequence[int], launch_id: str) -> None:
+    _signal_all(pids, signal.SIGKILL)
+    for file in shared_memory.DIRECTORY.glob(f"*{launch_id}*"):
+        file.unlink(missing_ok=True)
 
 
 def _report_of(pod: KevlarPod) -> dict[str, Any]:
