@@ -46,7 +46,7 @@ NOT_CARRIED = {
     "it is about the lost frontend's queues, clock or names of replicas, and only steers placement": """
         Entry: was_held handoffs moves
         SglangRequest: preferred_group kv_holder queue_moves left_queues waits_since origin refused_by
-        SglangRequest: min_context_tokens may_carry_slowness pod_reports
+        SglangRequest: min_context_tokens may_carry_slowness pod_reports offer
         RequestOutcome: media_turn media_waited_s was_held
         Call: refused
     """,
