@@ -7,8 +7,10 @@ import os
 import re
 import signal
 import time
+import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -25,6 +27,8 @@ from kevlar_testing.e2e.token_requests import RECOMPUTED, flush, request, run_al
 from kevlar_testing.ports import free_port
 from kevlar_testing.waiting import eventually
 from sglang_kevlar.config import keys
+from sglang_kevlar.pod_protocol.request_report import ATTEMPT_HEADER
+from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, REPORT_HEADER
 
 pytestmark = pytest.mark.gate
 slow = pytest.mark.slow
@@ -314,6 +318,7 @@ def test_siblings_work_with_an_admin_port_and_an_api_key(models: Path, tmp_path:
 
         eventually(lambda: all(lenders_in(status(number)) for number in (0, 1)), 300, pods[0].server.log_end)
         assert status(0)["siblings"]["key"] == "API key"
+        client.event_hooks["request"] = [lambda sent: sent.headers.update({ATTEMPT_HEADER: uuid.uuid4().hex.encode()})]
         expected, events = LONG.run(urls[0], client=client), [[] for _ in range(4)]
         threads = stack.enter_context(ThreadPoolExecutor(4))
         answers = [threads.submit(LONG.run, urls[0], client=client, events=each) for each in events]
@@ -321,6 +326,8 @@ def test_siblings_work_with_an_admin_port_and_an_api_key(models: Path, tmp_path:
         stack.enter_context(pods[0].faults.slow_restarts())
         os.kill(status(0)["groups"][0]["pids"]["ranks"][0], signal.SIGKILL)
         eventually(lambda: [row["requests"] for row in status(1)["siblings"]["lends_to"]] == [4], 60)
+        loads = partial(client.get, f"{urls[0]}/v1/loads", headers={REPORT_HEADER: b"1"})
+        eventually(lambda: len(loads().json()[REPORT_FIELD]["requests"]) == 4, 60)  # of all frontends
         client.post(f"{urls[1]}/pause_generation", json={"mode": "in_place"}).raise_for_status()
         eventually(lambda: status(0)["held"] == 4 and not status(1)["groups"][0]["running"], 60)
         client.post(f"{urls[1]}/continue_generation", json={}).raise_for_status()

@@ -3,31 +3,85 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from kevlar_testing.sim import routed_faults
 from kevlar_testing.sim.controllers_replica import Poison
 from kevlar_testing.sim.routed_pods import Client, RoutedFleet, play_routed
-from sglang_kevlar.pod_protocol.request_report import ATTEMPT_HEADER
+from kevlar_testing.sim.seeds import assert_bug_is_detected
+from kevlar_testing.sim.siblings_pod import Pod
+from sglang_kevlar.core import rebalance
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.pod_protocol.request_report import ATTEMPT_HEADER, FrontendRequests
+from sglang_kevlar.router.workers import pod_requests
 from sglang_kevlar.siblings.borrower import Borrower
 
 pytestmark = pytest.mark.gate
 slow = pytest.mark.slow
 
 IN_PREFILL = Poison("aborts", from_length=None)
-#: each with the number of pods that it may take down
+HANGS_PREFILL = Poison("hangs", from_length=None)
 POISONS = [
-    pytest.param(IN_PREFILL, 2, id="aborts its prefill"),
-    pytest.param(Poison("aborts"), 2, id="aborts a decode step", marks=slow),
-    pytest.param(Poison("aborts", survives=40), 2, id="aborts long after each resume", marks=slow),
-    pytest.param(Poison("raises", from_length=None), 2, id="raises", marks=slow),
-    # Before any report, the router may take it for a request in a queue, and move it.
-    pytest.param(Poison("hangs", from_length=None), 3, id="hangs its prefill", marks=slow),
-    pytest.param(Poison("hangs"), 2, id="hangs a decode step", marks=slow),
+    pytest.param(IN_PREFILL, id="aborts its prefill"),
+    pytest.param(Poison("aborts"), id="aborts a decode step", marks=slow),
+    pytest.param(Poison("aborts", survives=40), id="aborts long after each resume", marks=slow),
+    pytest.param(Poison("raises", from_length=None), id="raises", marks=slow),
+    pytest.param(HANGS_PREFILL, id="hangs its prefill", marks=slow),
+    pytest.param(Poison("hangs"), id="hangs a decode step", marks=slow),
 ]
 streamed_or_not = pytest.mark.parametrize(
     "is_stream", [pytest.param(True, id="streamed"), pytest.param(False, id="whole", marks=slow)]
 )
+
+
+# ---- seeded faults
+
+
+@pytest.mark.parametrize(("story", "seed"), [("kills", 0), ("hangs", 0), ("poison", 3), ("rollout", 0)])
+def test_router_and_siblings_together_are_no_worse_than_either(story: str, seed: int) -> None:
+    routed_faults.simulate(getattr(routed_faults, story), seed)
+
+
+@slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("story", routed_faults.STORIES, ids=lambda story: story.__name__)
+def test_router_and_siblings_together_are_no_worse_with_further_seeds(story: routed_faults.Story) -> None:
+    for seed in range(36):
+        print(f"seed {seed}")
+        routed_faults.simulate(story, seed)
+
+
+def never_resuming(self: pod_requests.PodRequests, report: Any, requests: list[InFlight], *_: Any) -> list[InFlight]:
+    return requests
+
+
+#: each with the story and a seed that notice it, and what they say
+BROKEN = {
+    "the router takes loans away": ((InFlight, "is_kept_by_pod", False), routed_faults.kills, 0, "has moved 2 times"),
+    "the router guesses who waits": ((rebalance, "_makes_offers", lambda _: False), routed_faults.poison, 3, "poison"),
+    "there is no quarantine": ((Borrower, "_suspected_of", lambda *_: []), routed_faults.poison, 0, "poison"),
+    "the router gives up what a pod has named": (
+        (pod_requests.PodRequests, "note", never_resuming),
+        routed_faults.overload,
+        0,
+        "survive without",
+    ),
+}
+
+
+@slow
+@pytest.mark.parametrize("name", BROKEN)
+def test_the_seeded_faults_show_a_broken_variant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    change, story, seed, match = BROKEN[name]
+    monkeypatch.setattr(*change)
+    assert_bug_is_detected(partial(routed_faults.simulate, story), match, seed)
+
+
+# ---- blame travels with the request
 
 
 async def poison_under_load(routed: RoutedFleet, poison: Poison, is_stream: bool = True, **headers: str) -> Client:
@@ -42,10 +96,10 @@ async def poison_under_load(routed: RoutedFleet, poison: Poison, is_stream: bool
 
 
 @streamed_or_not
-@pytest.mark.parametrize(("poison", "most_pods"), POISONS)
-def test_poison_keeps_its_bound_among_12_pods(poison: Poison, most_pods: int, is_stream: bool) -> None:
+@pytest.mark.parametrize("poison", POISONS)
+def test_poison_takes_down_two_of_12_pods(poison: Poison, is_stream: bool) -> None:
     async def scenario(routed: RoutedFleet) -> None:
-        assert len({*(await poison_under_load(routed, poison, is_stream)).victims}) <= most_pods
+        assert len({*(await poison_under_load(routed, poison, is_stream)).victims}) <= 2
 
     play_routed(scenario, pods=12)
 
@@ -73,13 +127,117 @@ def test_a_pod_does_not_lend_a_suspect_from_another_pod_whatever_its_client_says
     play_routed(scenario, pods=4)
 
 
+def test_a_request_that_has_left_the_queue_since_the_last_report_is_not_moved() -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        core, fleet = routed.router.core, routed.fleet
+        for group in (1, 2):
+            await core.drain_group(group, 0)
+        first, *_ = [routed.ask(40) for _ in range(fleet.engine.places)]
+        await asyncio.sleep(1)
+        client = routed.ask_poison(HANGS_PREFILL)
+        await asyncio.sleep(2)
+        await first.exchange.leave()
+        await fleet.until(lambda: client.victims, "the request hangs its replica")
+        for group in (1, 2):
+            await core.undrain_group(group)
+        await routed.finish()
+        assert len({*client.victims}) == 2
+
+    play_routed(scenario, pods=3)
+
+
+def test_the_frontend_that_is_polled_reports_the_requests_of_the_others() -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        for pod in routed.fleet.pods:
+            with_requests = pod.siblings.requests_for_router
+
+            async def call_others(name: str, report: Any = with_requests) -> dict[int, FrontendRequests]:
+                return {1: report()}
+
+            pod.manager.others = SimpleNamespace(call_others=call_others)
+            pod.siblings.requests_for_router = partial(FrontendRequests, {}, [])
+        client = routed.ask_poison(IN_PREFILL)
+        await routed.finish()
+        assert len({*client.victims}) == 2
+
+    play_routed(scenario, pods=4)
+
+
+async def quarantine_poison(routed: RoutedFleet) -> Client:
+    client = routed.ask_poison(IN_PREFILL)
+    await asyncio.sleep(5)
+    assert len(client.victims) == 2
+    return client
+
+
+def test_a_drain_leaves_a_quarantined_request_on_its_pod() -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        client = await quarantine_poison(routed)
+        await routed.router.core.drain_group(routed.fleet.pods.index(client.sent_to[0]), 0)
+        await routed.finish()
+        assert len({*client.victims}) == 2
+
+    play_routed(scenario, pods=3)
+
+
 @slow
-def test_an_innocent_stream_moves_on_through_two_reclaimed_nodes_and_a_killed_rank() -> None:
+@pytest.mark.parametrize("cause", ["hold timeout", "shutdown"])
+def test_a_request_leaves_a_quarantine_once_at_most(cause: str) -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        fleet = routed.fleet
+        fleet.restart_s = 10_000
+        for pod in fleet.pods:
+            pod.actor.dispatcher.waiting.queue.timeout_s = 20
+        client = await quarantine_poison(routed)
+        while cause == "shutdown" and not client.exchange.task.done():
+            await client.sent_to[-1].terminate()
+            await asyncio.sleep(5)
+        await routed.finish()
+        assert len({*client.victims}) == 3 and b'"error"' in client.exchange.body
+
+    play_routed(scenario, pods=6)
+
+
+def test_the_streams_beside_a_prefill_that_has_crashed_two_pods_do_not_wait_for_a_restart() -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        core = routed.router.core
+        await core.drain_group(1, 0)
+        await core.drain_group(2, 0)
+        streams = [routed.ask(60) for _ in range(4)]
+        await asyncio.sleep(3)
+        routed.fleet.pods[2].siblings.lender._fits = lambda *_: False
+        client = routed.ask_poison(IN_PREFILL)
+        await routed.fleet.until(lambda: len(client.victims) == 2, "the second crash")
+        await core.undrain_group(2)
+        await asyncio.sleep(routed.fleet.restart_s * 0.75)
+        assert len(client.victims) == 2 and all(each.is_right and len(each.runs) == 3 for each in streams)
+        await client.exchange.leave()
+
+    play_routed(scenario, pods=3)
+
+
+@slow
+def test_an_innocent_stream_moves_on_after_a_crash_and_the_loss_of_its_lender() -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        client = routed.ask(60)
+        await asyncio.sleep(2)
+        client.sent_to[0].crash(0)
+        await asyncio.sleep(3)
+        [*client.runs.values()][-1].exit()
+        await client.exchange.end(timeout=routed.fleet.restart_s * 0.75)
+        assert client.is_right
+
+    play_routed(scenario, pods=4)
+
+
+@slow
+@pytest.mark.parametrize("last_fault", [Pod.kill_rank, lambda pod: pod.crash(0)], ids=["a kill", "a crash"])
+def test_an_innocent_stream_moves_on_through_two_reclaimed_nodes_and(last_fault: Any) -> None:
     async def scenario(routed: RoutedFleet) -> None:
         client, *others = [routed.ask(60) for _ in range(12)]
-        for end in ("exit", "exit", "kill_rank"):
+        for fault in (Pod.exit, Pod.exit, last_fault):
             await asyncio.sleep(2.5)
-            getattr(client.sent_to[-1], end)()
+            fault(client.sent_to[-1])
         await client.exchange.end(timeout=routed.fleet.restart_s * 0.75)
         await routed.finish()
         assert all(each.is_right for each in (client, *others))

@@ -244,6 +244,11 @@ RULES: dict[str, tuple[Any, tuple[Any, str, Any], str]] = {
         (lender, "_stall_of", returning(None)),
         GOES_ON,
     ),
+    "a hung lender is killed": (
+        partial(HANG, meanwhile=lambda fleet, pod: pod.kill_rank()),
+        (lender, "_stall_of", returning(None)),
+        GOES_ON,
+    ),
     "a hung lender is cut off": (
         partial(HANG, meanwhile=lambda fleet, pod: fleet.network.cut_links_of(pod)),
         (SiblingGroups, "on_disconnected", ignoring_offers),

@@ -146,6 +146,8 @@ class PoisonDetector:
         previous = self._last_loss_of(loss.group)
         incident = self._note_loss(loss, now)
         incident.is_borrowed = lifecycle.known.is_borrowed
+        if loss.kind == "exit" and not (lifecycle.known.is_supervised or incident.is_borrowed):
+            incident.is_server_gone = True
         # Asked before the strikes, which change the standings.
         on_trial = next((request for request in requests if self._was_on_trial(request, incident)), None)
         was_isolated = on_trial is not None and self.standing(on_trial) is SuspectState.NEEDS_ISOLATION

@@ -265,7 +265,8 @@ class Drainer:
         return bool(eligibility.supporting(request, eligibility.candidates(request), must_leave))
 
     def _can_migrate(self, request: InFlight) -> bool:
-        return request.migrates_without_loss and self.dispatcher.eligibility.may_migrate(request)
+        is_harmless = request.migrates_without_loss and not request.is_quarantined
+        return is_harmless and self.dispatcher.eligibility.may_migrate(request)
 
 
 def _has_time_left(lifecycle: GroupLifecycle) -> bool:

@@ -144,6 +144,11 @@ class Incident:
     has_sole_suspect: bool = False
     #: whether the lost group was another server's
     is_borrowed: bool = False
+    #: whether that other server, or an external worker, has gone whole, as with a reclaimed node
+    is_server_gone: bool = False
+    #: Whether a request that has never had a token was in its prefill here, and in a failure of another server too.
+    #: The requests that were decoding are then not quarantined for this incident (`siblings.borrower`).
+    has_prefill_suspect: bool = False
     #: the wire id of the attempt with which a bisection has reproduced the crash, and what its client would be told
     identified: tuple[str, Failure] | None = None
 

@@ -133,6 +133,10 @@ class Channel:
         """The wire ids that are known to wait in the group, the most urgent first, each with the time since when."""
         return self.reported_queue
 
+    def confirm_offers(self) -> bool:
+        """Whether the worker has made its offers just now. If not, it is asked, and the core polls after its reply."""
+        return True
+
     @property
     def held_requests(self) -> int:
         """How many requests the channel has not passed on to the group yet."""

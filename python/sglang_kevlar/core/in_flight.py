@@ -157,7 +157,7 @@ class InFlight(ABC):
         self.may_carry_slowness = False
         #: in a router: what its workers have last said about its attempts there
         self.pod_reports: dict[Attempt, RequestReport] = {}
-        #: in a router: the attempt that its worker has last offered, and until when that holds (monotonic time)
+        #: in a router: the attempt that its worker's last report has covered, and until when it is offered (monotonic)
         self.offer: tuple[Attempt, float] | None = None
 
     @property
@@ -173,8 +173,14 @@ class InFlight(ABC):
         return self.pod_reports.get(attempt) if self.pod_reports and attempt is not None else None
 
     @property
+    def is_quarantined(self) -> bool:
+        """Whether its worker says that it may have taken down two servers. Only a fault then moves it."""
+        report = self.pod_report
+        return report is not None and report.is_quarantined
+
+    @property
     def is_kept_by_pod(self) -> bool:
-        """Whether its worker has it in quarantine, or on a sibling. Only a fault or a drain then moves it."""
+        """Whether it `is_quarantined`, or its worker has it on a sibling, from where a drain moves it too."""
         report = self.pod_report
         return report is not None and (report.is_quarantined or report.lent_tokens is not None)
 
@@ -185,6 +191,11 @@ class InFlight(ABC):
             return False
         attempt, expires_at = self.offer
         return attempt is self.entry.attempt and clock.monotonic() < expires_at
+
+    @property
+    def is_withheld(self) -> bool:
+        """Whether its worker has reported since this attempt began, and does not offer it."""
+        return self.offer is not None and self.offer[0] is self.entry.attempt and not self.is_offered
 
     @property
     def is_on_retry(self) -> bool:

@@ -333,12 +333,23 @@ class Rebalancer:
             if target is not None:
                 streams[source.lifecycle.group] -= 1
         if target is not None:
+            if not self._confirm(queued):
+                return 0
             self._move(queued, target.lifecycle.group)
             return REQUEST_COST + request.entry.context_tokens
         if source is None or queued.is_retracted or not self._dispatcher.waiting.must_give_way(request, source):
             return 0
+        if not self._confirm(queued):
+            return 0
         self._move(queued, None)
         return REQUEST_COST
+
+    def _confirm(self, queued: Queued) -> bool:
+        """Whether the request still waits. If it has started since the last poll, it may have hung its replica."""
+        request, source = queued.request, queued.load
+        if source is None or queued.is_retracted or not _needs_offer(request, source):
+            return True
+        return self._groups.channels[source.lifecycle.group].confirm_offers() and request.is_offered
 
     def _requeue_stream(
         self, queued: Queued, source: GroupLoad, targets: Targets, streams: Counter[int]
@@ -436,8 +447,9 @@ def infer_queue(load: GroupLoad, silent: list[InFlight], retracted: int = 0) -> 
     # A request that is not streamed is silent while it runs, and would lose that work. So it counts only if the
     # worker's other clients cannot account for the queue. For some seconds those include the requests that have left.
     uncertain = len(silent) - (waiting - load.lifecycle.foreign_requests)
-    if (report := load.lifecycle.sibling) is not None and report.offered is not None:
-        uncertain = len(silent)  # that worker says which requests wait
+    if _makes_offers(load):
+        silent = [each for each in silent if not (each.is_withheld and _needs_offer(each, load))]
+        uncertain = len(silent)
     queue = [each for at, each in enumerate(silent) if at >= uncertain or each.shows_progress or each.is_offered]
     # The count lacks the latest arrivals, which must not hide a request that has evidently waited for longer.
     passed_over = load.lifecycle.passed_over
@@ -449,6 +461,17 @@ def infer_queue(load: GroupLoad, silent: list[InFlight], retracted: int = 0) -> 
     queue.sort(key=evidence)
     our_share = math.ceil(waiting * load.requests / max(1, load.all_requests))
     return queue[max(0, len(queue) - our_share) :]
+
+
+def _makes_offers(load: GroupLoad) -> bool:
+    """Whether an external worker says which requests wait."""
+    report = load.lifecycle.sibling
+    return report is not None and report.offered is not None
+
+
+def _needs_offer(request: InFlight, load: GroupLoad) -> bool:
+    """A request that the worker has refused waits in the router."""
+    return _makes_offers(load) and request.attempt.wire_rid not in load.lifecycle.waiting_for_capacity
 
 
 def _has_queue(load: GroupLoad) -> bool:

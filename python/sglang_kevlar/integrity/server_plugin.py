@@ -109,7 +109,7 @@ class IntegrityPlugin(ServerPlugin):
     def serve_as_peer(self, sibling: str) -> bool:
         return self._auditor is not None and self._auditor.serve_as_peer(sibling)
 
-    def _report_to_routers(self) -> CorruptionReport | None:
+    async def _report_to_routers(self) -> CorruptionReport | None:
         groups = (known for known in self._failover.worker_groups.all_known() if not known.is_borrowed)
         return report_to_routers(groups, self._memory.load_reports())
 

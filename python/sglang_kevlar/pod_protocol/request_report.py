@@ -62,3 +62,10 @@ class RequestReport(msgspec.Struct, frozen=True, omit_defaults=True):
     is_quarantined: bool = False
     #: While a lender has it, and has not stalled: how many tokens it has generated on this server and its lenders.
     lent_tokens: int | None = None
+
+
+class FrontendRequests(NamedTuple):
+    """One frontend's part of `SiblingReport.requests` and `SiblingReport.offered`."""
+
+    reports: dict[str, RequestReport]
+    offered: list[str]

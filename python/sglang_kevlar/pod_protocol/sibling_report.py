@@ -36,8 +36,8 @@ class SiblingReport(msgspec.Struct, frozen=True):
     #: `siblings.protection.Protection`, for the router's status; empty with an --admin-port too
     protection: Annotated[str, Meta(max_length=64)] = ""
     #: By `RouterAttempt.name`: the routers' requests that are suspects, and all of them while no own replica is
-    #: healthy. It has only those of the frontend that responds.
+    #: healthy.
     requests: dict[str, RequestReport] = {}
     #: By the same names: the requests that wait here, and would lose no work on another server. None if the server
-    #: cannot say, as with several frontends.
+    #: is too old to say.
     offered: list[str] | None = None

@@ -20,6 +20,7 @@ from sglang.srt.managers.io_struct import (
 from sglang_kevlar.core.group_lifecycle import DrainOwner, GroupLifecycle
 from sglang_kevlar.core.groups import WorkerGroups
 from sglang_kevlar.http_common.group_admin import GroupAdmin
+from sglang_kevlar.pod_protocol.request_report import FrontendRequests
 from sglang_kevlar.runtime.monitor.local_groups import LocalGroups
 from sglang_kevlar.runtime.processes import full_disks
 from sglang_kevlar.server.endpoints import first_success
@@ -119,6 +120,10 @@ class AdminMixin(frontend_api.TokenizerManager):
         """The first frontend calls this in the others."""
         for plugin in self.plugins:
             await plugin.suspend_lending(recalls)
+
+    def requests_for_router(self) -> FrontendRequests | None:
+        """Any frontend calls this in the others."""
+        return next(filter(None, (plugin.requests_for_router() for plugin in self.plugins)), None)
 
     async def serve_as_peer(self, sibling: str) -> bool:
         if self.others is None or self.others.is_first:

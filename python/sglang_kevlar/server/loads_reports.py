@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import msgspec
 from starlette.datastructures import MutableHeaders
@@ -14,7 +14,7 @@ from sglang_kevlar.pod_protocol.sibling_report import REPORT_HEADER
 class ReportInLoads:
     """An ASGI middleware. It changes only a successful reply, so the route's check of the API key applies."""
 
-    def __init__(self, app: ASGIApp, field: str, report: Callable[[], object]) -> None:
+    def __init__(self, app: ASGIApp, field: str, report: Callable[[], Awaitable[object]]) -> None:
         self._app = app
         self._field = field
         self._report = report
@@ -34,7 +34,7 @@ class ReportInLoads:
             if message.get("more_body"):
                 return
             if start["status"] == 200 and body.startswith(b'{"'):
-                body[:1] = msgspec.json.encode({self._field: self._report()})[:-1] + b","
+                body[:1] = msgspec.json.encode({self._field: await self._report()})[:-1] + b","
                 MutableHeaders(scope=start)["content-length"] = str(len(body))
             await send(start)
             await send({**message, "body": bytes(body)})

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from sglang_kevlar.http_common.midstream_errors import RelayedResponses
     from sglang_kevlar.http_common.service import Service
     from sglang_kevlar.observability.metrics import NoMetrics
+    from sglang_kevlar.pod_protocol.request_report import FrontendRequests
     from sglang_kevlar.server.calls import ActiveCalls, AdapterRegistry
     from sglang_kevlar.server.control_requests import ControlRequests, FlushStoredKv
     from sglang_kevlar.server.failover import MakeHooks, SglangFailover
@@ -75,6 +76,9 @@ class OtherFrontends(Protocol):
 
     async def too(self, name: str, *arguments: Any) -> None:
         """In the first frontend, call the method ``name`` in all others. Elsewhere, do nothing."""
+
+    async def call_others(self, name: str, *arguments: Any) -> dict[int, Any]:
+        """Call the method ``name`` in all other frontends. Returns the results of those that respond."""
 
     async def ask_first(self, name: str, request: Any) -> Any:
         """Call the method ``name`` in the first frontend. Raises HTTPException."""
@@ -228,6 +232,10 @@ class ServerPlugin:
 
     async def suspend_lending(self, recalls: bool) -> None:
         """The first frontend runs a control request, which must not reach the requests of other servers."""
+
+    def requests_for_router(self) -> FrontendRequests | None:
+        """Our router has polled another frontend, which adds this one's requests to its reply."""
+        return None
 
     def serve_as_peer(self, sibling: str) -> bool:
         """In the first frontend: a sibling keeps failing its audits, and calls this for as long as it needs a peer.

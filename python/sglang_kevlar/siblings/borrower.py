@@ -23,7 +23,7 @@ from sglang_kevlar.core.batch_limits import may_be_load
 from sglang_kevlar.core.batch_sizes import FLOOR_REQUESTS, BatchSize
 from sglang_kevlar.core.blame import SuspectState
 from sglang_kevlar.core.borrowing import Borrowing
-from sglang_kevlar.core.evidence import BlameVerdict, EpochId, Incident
+from sglang_kevlar.core.evidence import BlameVerdict, EpochId, Incident, Stage, Strike
 from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import GroupLoad, Speed
@@ -88,8 +88,6 @@ class Borrower(Borrowing, RequestHooks):
         self._speed: Speed | None = None
         #: the losses since an own replica was last healthy, also those of siblings that had requests of ours
         self._incidents: dict[EpochId, Incident] = {}
-        #: those of them in which a lender's whole server has gone, without a sign of trouble before
-        self._gone_servers: set[EpochId] = set()
         #: what these incidents allow a lender's batches to become; empty if they set no limit
         self._batch_limit = BatchSize()
         #: the requests that were lent under a limit of the prefill, and may still be in theirs
@@ -109,7 +107,7 @@ class Borrower(Borrowing, RequestHooks):
         source.aborted_by = self._aborted_by
         source.on_offer = self._on_offer
         source.has_requests = self._has_requests
-        source.on_server_gone = self._gone_servers.add
+        source.on_server_gone = self._on_server_gone
         self._groups.borrowing = self
 
     # ---- which request may go where --------------------------------------------------------------------------------
@@ -199,12 +197,13 @@ class Borrower(Borrowing, RequestHooks):
         if not (of_lenders := self._suspected_of(request)):
             return False
         incidents = {*of_lenders, *(strike.incident for strike in request.entry.strikes if strike.is_evidence)}
-        return len(incidents) > 1 or incidents.pop().id not in self._gone_servers
+        return len(incidents) > 1 or not incidents.pop().is_server_gone
 
     def report_on(self, request: InFlight) -> RequestReport:
-        """What our router is told. Servers that have gone whole quarantine no request by themselves, because nodes are
-        often reclaimed together. The router's own count bounds a request that ends whole servers."""
-        lenders = {incident.id for incident in self._suspected_of(request)}
+        """What our router is told. A server that has gone whole counts for nothing, because nodes are often reclaimed
+        together. The router's own count bounds a request that ends whole servers."""
+        excused = {strike.incident for strike in request.entry.strikes if _is_excused(strike)}
+        lenders = {each.id for each in self._suspected_of(request) if not each.is_server_gone and each not in excused}
         attempt, lent_tokens = request.entry.attempt, None
         if attempt is not None and (lender := self._source.table.groups.get(attempt.group)) is not None:
             if lender.offer.is_stalled:
@@ -212,12 +211,10 @@ class Borrower(Borrowing, RequestHooks):
             else:
                 lent_tokens = request.delivered_tokens
         has_failed_here = self._has_failed_here(request)
-        has_failed_elsewhere = self._has_failed_elsewhere(request)
-        if has_failed_here:
-            is_quarantined = bool(lenders) or has_failed_elsewhere
-        else:
-            is_quarantined = bool(lenders - self._gone_servers) and (len(lenders) > 1 or has_failed_elsewhere)
-        return RequestReport(has_failed_here or bool(lenders), is_quarantined, lent_tokens)
+        is_suspect = has_failed_here or bool(lenders)
+        has_failed_twice = len(lenders) > 1 or (has_failed_here and bool(lenders))
+        is_quarantined = has_failed_twice or (is_suspect and self._has_failed_elsewhere(request))
+        return RequestReport(is_suspect, is_quarantined, lent_tokens)
 
     def _has_failed_here(self, request: InFlight) -> bool:
         """Whether the request may have caused a failure or the present stall of an own replica."""
@@ -228,7 +225,19 @@ class Borrower(Borrowing, RequestHooks):
         # A request that was only queued may be a copy of one that ran.
         has_copies = request.call is not None and len(request.call.requests) > 1
         own_strikes = (strike for strike in entry.strikes if strike.incident.group not in self._source.table.groups)
-        return any(strike.is_open if has_copies else strike.is_evidence for strike in own_strikes)
+        counted = (strike for strike in own_strikes if not _is_excused(strike))
+        return any(strike.is_open if has_copies else strike.is_evidence for strike in counted)
+
+    def _note_prefill_suspects(self, requests: Sequence[InFlight]) -> None:
+        """``requests``: those on a replica that is lost. A replica does not decode during a prefill, so a request that
+        was in its prefill at the failures of two servers explains both."""
+        for request in requests:
+            strikes = [strike for strike in request.entry.strikes if strike.is_evidence]
+            has_only_prefilled = not request.delivered_tokens and all(each.stage is Stage.PREFILL for each in strikes)
+            is_in_this_loss = bool(strikes) and strikes[-1] is request.entry.strikes[-1]
+            if has_only_prefilled and is_in_this_loss and self.report_on(request).is_quarantined:
+                for strike in strikes:
+                    strike.incident.has_prefill_suspect = True
 
     def _suspected_of(self, request: InFlight) -> list[Incident]:
         """The failures and stalls of lenders that the request, or another of its call, may have caused."""
@@ -320,10 +329,15 @@ class Borrower(Borrowing, RequestHooks):
 
     def on_group_lost(self, group: int, epoch: int) -> None:
         self._note_incident(self._detector.incident(group, epoch))
+        self._note_prefill_suspects(self._dispatcher.requests_on(group, epoch))
 
     def on_lender_lost(self, lifecycle: GroupLifecycle, requests: Sequence[InFlight]) -> None:
         self._note_incident(self._detector.incident(lifecycle.group, lifecycle.epoch))
         self._note_suspect_calls(requests)
+        self._note_prefill_suspects(requests)
+
+    def _on_server_gone(self, epoch_id: EpochId) -> None:
+        self._detector.incident(*epoch_id).is_server_gone = True
 
     def _note_suspect_calls(self, requests: Sequence[InFlight]) -> None:
         for request in requests:
@@ -340,7 +354,6 @@ class Borrower(Borrowing, RequestHooks):
             self._speed = load.speed
             if not load.lifecycle.suspicions:
                 self._incidents.clear()
-                self._gone_servers.clear()
                 self._batch_limit = BatchSize()
                 self._prefilling.clear()
         for sibling in self._source.table.groups.values():
@@ -565,6 +578,10 @@ def _limit_after(incident: Incident, failover: Failover[Any]) -> BatchSize:
         prefill_tokens = batch.running.prefill_tokens
         failed = BatchSize(prefill_tokens, failed.requests if prefill_tokens else batch.running.requests)
     return BatchSize(failed.prefill_tokens // 2, failed.requests // 2 if failed.requests > FLOOR_REQUESTS else 0)
+
+
+def _is_excused(strike: Strike) -> bool:
+    return strike.stage is Stage.DECODE and strike.incident.has_prefill_suspect
 
 
 def _makes_progress(sibling: Sibling) -> bool:

@@ -449,7 +449,10 @@ class Lender(RequestHooks):
         )
         for client in self.clients:
             if client.replica is not None and (client.replica.group, client.replica.epoch) == (group, epoch):
-                self._withdraw(client, Withdrawal("its replica has failed", failure))
+                # Whoever kills a replica that hangs does not clear the requests that may have hung it.
+                is_killed_in_stall = incident.facts.is_from_outside and client.replica.is_stalled
+                stall = _stall_of(client.replica) if is_killed_in_stall else None
+                self._withdraw(client, Withdrawal("its replica has failed", stall or failure))
 
     async def poll(self) -> None:
         if not self.clients:

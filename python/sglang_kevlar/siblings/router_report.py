@@ -55,10 +55,8 @@ def request_reports(
     return reports
 
 
-def offered_requests(failover: Failover[Any], has_lender: bool) -> list[str] | None:
+def offered_requests(failover: Failover[Any], has_lender: bool) -> list[str]:
     """`SiblingReport.offered`. ``has_lender``: whether any sibling's replica is healthy, even if it is full."""
-    if failover.journal.mark:
-        return None
     # If the siblings have failed too, so may have others, and the router does not know that yet.
     if not has_lender and not failover.groups.router.any_serves():
         return []

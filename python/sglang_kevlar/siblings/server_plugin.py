@@ -28,6 +28,7 @@ from sglang_kevlar.core.interfaces import RequestHooks
 from sglang_kevlar.core.membership import Event
 from sglang_kevlar.http_common.service import Service
 from sglang_kevlar.pod_protocol import handover
+from sglang_kevlar.pod_protocol.request_report import FrontendRequests
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, SiblingReport
 from sglang_kevlar.server import middleware
 from sglang_kevlar.server.control_requests import is_under_load
@@ -64,6 +65,8 @@ logger = logging.getLogger(__name__)
 SUSPENSION_S, RENEWAL_INTERVAL_S = 3.0, 1.0
 #: how long a control request waits for the replica to drop the requests that were handed back
 HAND_BACK_TIMEOUT_S = 2.0
+#: A busy frontend must not make the router's poll of another one time out.
+OTHER_FRONTENDS_TIMEOUT_S = 0.25
 #: how many addresses that are of no use the status lists
 MAX_LISTED_REJECTIONS = 16
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
@@ -297,8 +300,20 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
         metrics.siblings(self._count_usable(), self._count_borrowed(), self._lender.count_requests())
         metrics.conditions("sibling_protection", {(self._protection(),)})
 
-    def _report(self) -> SiblingReport:
+    def requests_for_router(self) -> FrontendRequests:
         self._handover.on_router_poll()
+        reports = request_reports(self._failover, self._borrower.report_on)
+        return FrontendRequests(reports, offered_requests(self._failover, self._borrower.has_lender()))
+
+    async def _requests_of_other_frontends(self) -> list[FrontendRequests]:
+        if (others := self._frontend.manager.others) is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(OTHER_FRONTENDS_TIMEOUT_S):
+                    return [*(await others.call_others("requests_for_router")).values()]
+        return []
+
+    async def _report(self) -> SiblingReport:
+        parts = [*await self._requests_of_other_frontends(), self.requests_for_router()]
         groups = self._failover.groups
         loads = map(groups.router.load_of, groups.channels)
         return SiblingReport(
@@ -308,8 +323,8 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             is_leaving=self._frontend.manager.gracefully_exit,
             host="" if self._plan.kevlar.admin_port else self._own.location.node,
             protection="" if self._plan.kevlar.admin_port else self._protection(),
-            requests=request_reports(self._failover, self._borrower.report_on),
-            offered=offered_requests(self._failover, self._borrower.has_lender()),
+            requests={name: report for part in parts for name, report in part.reports.items()},
+            offered=[name for part in parts for name in part.offered],
         )
 
     def status(self) -> dict[str, Any]:

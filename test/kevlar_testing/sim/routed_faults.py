@@ -118,9 +118,11 @@ def _check_moves(routed: RoutedFleet, moves_per_fault: int) -> None:
 
 def _check_poison(routed: RoutedFleet) -> None:
     for client in routed.clients:
-        has_lost_a_pod = any(pod.is_gone for pod in {*client.victims, *client.sent_to})
+        # A second fault of one of its pods may end its quarantine, or hide its first failure.
+        own_faults = len(client.victims)
+        has_second_fault = sum(pod in (*client.victims, *client.sent_to) for _, pod in routed.fleet.faults) > own_faults
         victims = len({*client.victims})
-        assert victims <= (3 if has_lost_a_pod else 2), f"poison has taken down {victims} pods"
+        assert victims <= (3 if has_second_fault else 2), f"poison has taken down {victims} pods"
 
 
 def _failed(result: Result) -> dict[int, str]:

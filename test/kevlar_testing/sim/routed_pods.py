@@ -69,7 +69,7 @@ def _load_of(pod: Pod) -> dict[str, int]:
 async def _report_of(pod: Pod) -> dict[str, Any]:
     if pod.siblings is None:
         return {}
-    report = pod.siblings._report()
+    report = await pod.siblings._report()
     lenders = (each.replica for each in pod.siblings.source.linked() if each.lends)
     holder = next((replica.server for replica in lenders if replica is not None and report.is_leaving), "")
     return {REPORT_FIELD: msgspec.structs.replace(report, holder=holder)}
@@ -268,7 +268,7 @@ def play_routed(
         async with _routed(fleet, policy) as routed:
             await fleet.start(pods)
             await routed.router.until_serving(pods)
-            await asyncio.sleep(2)  # for the first sibling reports
+            await asyncio.sleep(2.1)  # for the first sibling reports, and so that no fault coincides with a poll
             await scenario(routed)
 
     return play_fleet(with_router, seed, has_siblings=has_siblings)

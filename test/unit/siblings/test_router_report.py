@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import httpx
 import msgspec
@@ -33,7 +34,7 @@ REPORT = SiblingReport("a", holder="b", promotion_token_s=1e-6, host="node-7", p
     ],
 )
 async def test_only_a_caller_that_asks_and_may_read_the_loads_gets_the_report(path, is_asked, status, has_report):
-    app = ReportInLoads(JSONResponse({"loads": []}, status), "sibling", lambda: REPORT)
+    app = ReportInLoads(JSONResponse({"loads": []}, status), "sibling", AsyncMock(return_value=REPORT))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://pod") as client:
         reply = await client.get(path, headers={REPORT_HEADER: b"1"} if is_asked else {})
     assert reply.json() == {"loads": []} | ({"sibling": msgspec.to_builtins(REPORT)} if has_report else {})

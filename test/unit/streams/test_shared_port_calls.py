@@ -19,6 +19,7 @@ from sglang.srt.managers import io_struct as io
 from kevlar_testing.event_loops import run_with_io
 from sglang_kevlar.config.plan import Paths
 from sglang_kevlar.core.weights_name import WeightsName
+from sglang_kevlar.pod_protocol.request_report import FrontendRequests, RequestReport
 from sglang_kevlar.server.fan_out import GroupLostError, RefusedCallError
 from sglang_kevlar.server.tokenizer_manager import KevlarTokenizerManager
 from sglang_kevlar.streams.shared_port import calls
@@ -39,6 +40,7 @@ EXAMPLES: list[tuple[str, tuple[Any, ...], Any]] = [
     ("poison_found", (b"\x00\xff", "why", [(0, 3)]), None),
     ("kevlar_status", (), {"groups": [{"id": 0, "state": "ready"}], "uptime_s": 1.5, "weights": None}),
     ("kevlar_history", (None, -1), {"seconds": [[5, 10, 1.0, None]]}),
+    ("requests_for_router", (), FrontendRequests({"a": RequestReport(is_suspect=True, lent_tokens=3)}, ["b"])),
     ("drain_group", (1, math.inf, "audit"), None),
     ("undrain_group", (1, "device"), None),
     ("end_for_operator", (1, 2, "operator"), None),
@@ -54,6 +56,7 @@ EXAMPLES: list[tuple[str, tuple[Any, ...], Any]] = [
     ("have_all_catch_up", (), InUse(0, [])),
     ("discard_kv", (None,), None),
     ("discard_kv", (None,), "no group serves"),
+    ("serve_as_peer", ("pod-1:30000",), True),
     ("discard_replicated_kv", (None,), None),
     ("begin_weight_update", (io.BeginWeightUpdateReqInput(selector="draft", rid="r"),), (True, "")),
     ("end_weight_update", (io.EndWeightUpdateReqInput(),), (False, "no weight update is open")),

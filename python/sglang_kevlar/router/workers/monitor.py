@@ -67,6 +67,8 @@ ENCODE_POLLS = 3
 #: A worker that runs SGLang-Kevlar is lost when it has had no replica for this long. A warm standby takes less. It
 #: exceeds `POLL_INTERVAL_S`, so that workers which fail together are not given each other's requests.
 NO_REPLICA_GRACE_S = 1.5
+#: The core moves queued requests within this time after the poll that has confirmed their offers.
+CONFIRMED_FOR_S = 0.1
 _LOADS_PATH = "/v1/loads?include=core"
 _ASK_FOR_SIBLING_REPORT = REPORT_HEADER + b": 1\r\n"
 
@@ -131,8 +133,8 @@ class WorkerMonitor:
         self.ranks = DpRankChoice(facts.ranks, args) if args.dp_aware and facts.ranks > 1 else None
         self.channel: WorkerChannel | None = None
         self.on_weights_changed: Callable[[], None] = lambda: None
-        #: Called when `GroupLifecycle.ending` has changed.
-        self.on_ending: Callable[[], None] = lambda: None
+        #: Called when `GroupLifecycle.ending` has changed, and when offers are confirmed.
+        self.on_changed: Callable[[], None] = lambda: None
         self._handover: WorkerHandover | None = None
         #: Why the worker should get no new requests; empty if it should.
         self.unready = ""
@@ -156,6 +158,9 @@ class WorkerMonitor:
         self._usable_at = clock.monotonic()
         self._usable_tokens = 0
         self._pod_requests = PodRequests(args)
+        #: The poll for `confirm_offers`, and the monotonic time of its last reply.
+        self._confirming: asyncio.Task[None] | None = None
+        self._confirmed_at = -math.inf
         #: Monotonic time since which a verdict of `silence` has been put off for a quarantine; None if none is.
         self._deferred_since: float | None = None
 
@@ -166,6 +171,23 @@ class WorkerMonitor:
             return b""
         request = drainer.dispatcher.find(wire_rid, self.channel) or drainer.planned.find(wire_rid)
         return b"" if request is None else self._pod_requests.header_line(request, wire_rid)
+
+    def confirm_offers(self) -> bool:
+        """See `Channel.confirm_offers`."""
+        if clock.monotonic() - self._confirmed_at < CONFIRMED_FOR_S:
+            return True
+        if self._confirming is None or self._confirming.done():
+            self._confirming = asyncio.ensure_future(self._poll_offers())
+        return False
+
+    async def _poll_offers(self) -> None:
+        lifecycle = self._worker.lifecycle
+        earlier = lifecycle.sibling
+        self._pod_requests.expect_news()
+        await self._poll_sibling_report()
+        if lifecycle.sibling is not earlier:
+            self._confirmed_at = clock.monotonic()
+            self.on_changed()
 
     async def is_alive(self, lifecycle: GroupLifecycle, was_misrouted: bool = False) -> bool:
         """Whether the worker is alive after a request has failed there. Waits until it responds or its epoch ends.
@@ -540,7 +562,9 @@ class WorkerMonitor:
         drainer = self._drainer()
         if drainer is not None and self._pod_requests.is_news(report):
             requests = drainer.dispatcher.requests_on(lifecycle.group, lifecycle.epoch)
-            self._pod_requests.note(report, requests, clock.monotonic())
+            is_healthy = not lifecycle.suspicions
+            for request in self._pod_requests.note(report, requests, is_healthy, clock.monotonic()):
+                drainer.dispatcher.journal.forbid_resume(request.entry, "it was in failures of three servers")
 
     async def _poll_sibling_report(self) -> None:
         """For a decision that cannot wait for the next poll."""
@@ -562,7 +586,7 @@ class WorkerMonitor:
         ending = f"{self.http.url} is shutting down" if report.is_leaving else self._why_nameless()
         if ending != lifecycle.ending:
             lifecycle.ending = ending
-            self.on_ending()
+            self.on_changed()
             if drainer.is_due(lifecycle):
                 self._handover.begin()
 
@@ -580,6 +604,8 @@ class WorkerMonitor:
 
     def close(self) -> None:
         self.stop_probe()
+        if self._confirming is not None:
+            self._confirming.cancel()
         if self._handover is not None:
             self._handover.close()
 

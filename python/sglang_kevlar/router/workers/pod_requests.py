@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import secrets
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -32,7 +33,7 @@ class PodRequests:
     def __init__(self, args: KevlarArgs) -> None:
         self._args = args
         self._key = secrets.token_bytes(16)
-        #: whether the last report has named any request, of whichever router
+        #: whether the next report concerns the requests even if it names none
         self._has_reports = False
         #: the wire ids of the requests that it has named as `RequestReport.is_quarantined`
         self.quarantined: set[str] = set()
@@ -50,22 +51,34 @@ class PodRequests:
         """False while nothing fails or waits, so that a poll then visits no request."""
         return self._has_reports or bool(of_pod.requests or of_pod.offered)
 
-    def note(self, of_pod: SiblingReport, requests: Iterable[InFlight], now: float) -> None:
-        """Give each of the worker's ``requests`` its report. One that makes no progress does not count as lent."""
-        self._has_reports = bool(of_pod.requests or of_pod.offered)
+    def expect_news(self) -> None:
+        self._has_reports = True
+
+    def note(self, of_pod: SiblingReport, requests: Iterable[InFlight], is_healthy: bool, now: float) -> list[InFlight]:
+        """Give each of the worker's ``requests`` its report. One that makes no progress does not count as lent.
+
+        Returns those that are quarantined here, after another pod has given them up in quarantine.
+        """
+        self._has_reports = bool(of_pod.requests or of_pod.offered) or not is_healthy
+        quarantined_again = []
         offered = set(of_pod.offered or ())
         self.quarantined.clear()
         lent_before, self._lent = self._lent, {}
         for request in requests:
             attempt = request.attempt
             name = RouterAttempt(self._secret_of(attempt.wire_rid)).name
-            request.offer = (attempt, now + OFFER_VALID_S) if name in offered else None
+            request.offer = attempt, now + OFFER_VALID_S if name in offered else -math.inf
+            earlier = request.pod_reports.pop(attempt, None)
             report = of_pod.requests.get(name)
+            # A pod in trouble names all its requests. So this one has just ended there, and is not cleared.
+            if report is None and earlier is not None and not is_healthy:
+                report = replace(earlier, lent_tokens=None)
             if report is None:
-                request.pod_reports.pop(attempt, None)
                 continue
             if report.is_quarantined:
                 self.quarantined.add(attempt.wire_rid)
+                if any(each.is_quarantined for each in request.pod_reports.values()):
+                    quarantined_again.append(request)
             if report.lent_tokens is not None:
                 # A stream that has begun shows its progress itself, whatever the worker says.
                 tokens = request.delivered_tokens or report.lent_tokens
@@ -74,6 +87,7 @@ class PodRequests:
                 if now >= progress.due_at or of_pod.is_leaving:
                     report = replace(report, lent_tokens=None)
             request.pod_reports[attempt] = report
+        return quarantined_again
 
     def _progress(self, request: InFlight, tokens: int, before: _Progress | None, now: float) -> _Progress:
         """The limits are those of a worker that hangs. At first the sibling may have to prefill the whole context."""
@@ -84,7 +98,11 @@ class PodRequests:
 
 
 def _has_failed_elsewhere(request: InFlight) -> bool:
-    """A pod knows why its replica has failed, so the router's own strike counts only where the pod has said nothing."""
+    """A pod knows why its replica has failed, so the router's own strike counts only where the pod has said nothing.
+
+    A pod that has gone whole counts for nothing, as in `Borrower.report_on`.
+    """
     reported = {(attempt.group, attempt.epoch) for attempt in request.pod_reports}
-    has_strike = any(strike.is_evidence and strike.incident.id not in reported for strike in request.entry.strikes)
+    incidents = (strike.incident for strike in request.entry.strikes if strike.is_evidence)
+    has_strike = any(each.id not in reported and not each.is_server_gone for each in incidents)
     return has_strike or any(report.is_suspect for report in request.pod_reports.values())

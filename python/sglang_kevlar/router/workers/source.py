@@ -172,6 +172,7 @@ class ExternalWorkers(GroupSource):
             pairs,
             monitor.ranks,
             monitor.attempt_header,
+            monitor.confirm_offers,
         )
         monitor.channel = self._open_channel(epoch)
         if monitor.facts.worker_type:
@@ -354,7 +355,7 @@ class ExternalWorkers(GroupSource):
         self.adapter_sync.on_joined(g, probed.adapters)
         lifecycle.identity = WeightsIdentity(label=model.label(facts.info), probe=probed.weights)
         monitor.on_weights_changed = partial(self._weights_probes.on_changed, g)
-        monitor.on_ending = lambda: self.act([GroupChanged(g.id, lifecycle.epoch)])
+        monitor.on_changed = lambda: self.act([GroupChanged(g.id, lifecycle.epoch)])
         self._weights_probes.on_joined(g)
         self.table.observe_weights(g, Sighting.of(model, facts.info), begins_epoch=True)
         self.act(events)

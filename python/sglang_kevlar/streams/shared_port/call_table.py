@@ -28,6 +28,7 @@ from sglang.srt.managers.io_struct import (
 )
 
 from sglang_kevlar.core.group_lifecycle import DrainOwner
+from sglang_kevlar.pod_protocol.request_report import FrontendRequests
 from sglang_kevlar.weights.rolling_plan import InUse, Progress
 
 
@@ -52,6 +53,7 @@ CALLS: dict[str, Signature] = {
     "poison_found": Signature("frontends", tuple[bytes, str, list[tuple[int, int]]]),
     "kevlar_status": Signature("manager", tuple[()], _Json),
     "kevlar_history": Signature("manager", tuple[str | None, int], _Json),
+    "requests_for_router": Signature("manager", tuple[()], FrontendRequests | None),
     # From the first frontend to the followers
     "drain_group": Signature("manager", tuple[int, float, DrainOwner]),
     "undrain_group": Signature("manager", tuple[int, DrainOwner]),
