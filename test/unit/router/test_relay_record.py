@@ -39,10 +39,11 @@ from sglang_kevlar.pod_protocol.carried_record import COUNTS_LINE_START, KEEP_AL
 from sglang_kevlar.pod_protocol.request_report import ATTEMPT_HEADER
 from sglang_kevlar.router.relay import direct_path, planned_attempt
 from sglang_kevlar.router.relay.record import CarriedRecord
+from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.resume import sse
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.shared.media import UNCHECKED_MEDIA
-from sglang_kevlar.router.workers import worker_channel
+from sglang_kevlar.router.workers import prefill_throttle, worker_channel
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
@@ -482,6 +483,25 @@ async def moving(target: Target, *others: Pod, by_socket: bool = False) -> Async
         proceed.set()
         await asyncio.wait_for(has_run_on.wait(), 20)
         yield ours, workers, response
+
+
+async def test_streams_that_move_to_the_holder_of_their_kv_wait_their_turn_on_their_origin(monkeypatch):
+    monkeypatch.setattr(RelayedRequest, "kv_holder", property(lambda _: 1, lambda *_: None), raising=False)
+    monkeypatch.setattr(prefill_throttle, "MAX_PREFILL_TOKENS", planned_attempt.MIN_REPLAY_TOKENS)
+    proceed, target = asyncio.Event(), Target(SAMPLED)
+    async with fleet(Pod(GENERATED, 20, proceed), target) as (ours, (_, second)):
+        await ours.core.drain_group(1, 0)
+        responses = [
+            await ours.begin("/generate", count_to(TOKENS)).until(lambda got: len(got.events) == 20) for _ in "ab"
+        ]
+        await ours.core.undrain_group(1)
+        await ours.core.drain_group(0, 0)
+        await asyncio.wait_for(target.is_asked.wait(), 20)
+        proceed.set()
+        await eventually(lambda: any(len(each.events) > TOKENS for each in responses))
+        assert resumes(second) == 1
+        target.go.set()
+        assert {(await each.end()).body for each in responses} == {b"".join(GENERATED), b"".join(SAMPLED)}
 
 
 @pytest.mark.parametrize("by_socket", [False, True], ids=["usual path", "direct path"])

@@ -145,9 +145,13 @@ class RelayAttempt(ChannelTask):
         request, channel = self._request, self._channel
         self._has_had_turn = True
         needs_prefill = request.kv_holder != channel.group
-        if request.events and needs_prefill:
-            priority = request.job.http.fields.get("priority")
-            await channel.admit_migrated(self.rid, request.prompt.tokens + request.events, priority)
+        tokens = request.prompt.tokens + request.events if needs_prefill else self._throttled_tokens_at_holder()
+        if request.events and tokens:
+            await channel.admit_migrated(self.rid, tokens, request.job.http.fields.get("priority"))
+
+    def _throttled_tokens_at_holder(self) -> int:
+        """A stream that has stalled already waits in the pod, which paces its replays."""
+        return 0
 
     def _update_reading(self) -> None:
         self._worker.set_reading(not (self._response.is_congested or self._is_withheld))

@@ -17,6 +17,10 @@ from sglang_kevlar.router.workers.pd_pairs import PrefillRefusedError
 
 #: How long a client waits for the target's first token. The expected time of a prefill is added.
 ACCEPT_TIMEOUT_S = LONG_STALL_S
+#: At the holder of its KV, a stream takes this share of its output in the prefill throttle, and at least so many
+#: tokens. So 32 short streams are replayed at once, or four of 8,000 tokens.
+REPLAY_SHARE = 0.25
+MIN_REPLAY_TOKENS = 256
 
 
 class PlannedAttempt(RelayAttempt):
@@ -34,6 +38,10 @@ class PlannedAttempt(RelayAttempt):
             self._drop(str(error) or "that group has sent no token in time", may_try_others=False)
         finally:
             self._drop("its attempt there was cancelled", may_try_others=False)
+
+    def _throttled_tokens_at_holder(self) -> int:
+        """A stream waits in the router, where its client still gets the origin's tokens."""
+        return max(MIN_REPLAY_TOKENS, int(REPLAY_SHARE * self._request.events))
 
     def _drop(self, why: str, may_try_others: bool) -> None:
         """Give the move up. This does nothing once the move is committed or dropped."""

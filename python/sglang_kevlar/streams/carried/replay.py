@@ -93,8 +93,9 @@ class Replay:
                 if self._run:
                     raise RestoreError(OTHER_EVENTS)
             else:
-                yield from _joined_by_request(outputs[at : at + 1])
-                is_in_text = self._follow_template(_text_of(outputs[at]))
+                output = outputs[at]
+                yield output if isinstance(output, Output) else Output([Text(*output)])
+                is_in_text = self._follow_template(_text_of(output))
             at += len(run) or 1
 
     def compare(self, body: bytes, has_more: bool) -> bytes:
