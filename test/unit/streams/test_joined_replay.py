@@ -44,7 +44,7 @@ WORDS = {0: "<think>", 40: " <", 60: "", 80: '"é\\', 90: ".\n", 95: ".\n", 150:
 @pytest.fixture(scope="module")
 def running(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScriptedPod]:
     with scripted_pod(models / "llama-f32", tmp_path_factory.mktemp("run"), reasoning_parser="qwen3") as pod:
-        pod.step_s = 0.0002
+        pod.step_s = 0
         yield pod
 
 
@@ -74,7 +74,7 @@ def test_long_stream_resumes_twice_from_few_outputs(pod: ScriptedPod, restored: 
     resumed = cut_at(whole, -100).continued(pod.url)
     restored.clear()
     assert cut_at(resumed, -10).continued(pod.url).said() == whole.said()
-    assert len(restored) < 45
+    assert len(restored) < TOKENS / 4
 
 
 @pytest.mark.parametrize("name", ["reasoning", "generate"])
