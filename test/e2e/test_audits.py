@@ -30,6 +30,7 @@ from kevlar_testing.e2e.corruption import (
 )
 from kevlar_testing.e2e.joined import Cluster
 from kevlar_testing.e2e.marks import check_each_api_has_the_mark, marks_of_a_background_response
+from kevlar_testing.e2e.pods import lenders_in, running_siblings, wait_for_siblings
 from kevlar_testing.e2e.server import Server
 from kevlar_testing.e2e.token_requests import tokens, wait_linked
 from kevlar_testing.plugins import lockstep
@@ -313,6 +314,24 @@ def test_noise_in_a_remote_group_is_repaired(models: Path, tmp_path: Path) -> No
         audit(server)
         assert [finding["group"] for finding in wait_repaired(server)] == [group["id"]]
         assert all(is_healthy(response, expected) for response in baselines(server))
+
+
+@pytest.mark.slow
+def test_a_pod_with_damaged_weights_is_restarted_beside_its_sibling(models: Path, tmp_path: Path) -> None:
+    """With two frontends, a link or a router's poll may reach one that does not audit."""
+    with running_siblings(2, models / "llama-f32", tmp_path, "--allow-chaos", "--tokenizer-worker-num", "2") as pods:
+        damaged, peer = (pod.server for pod in pods)
+        expected = baselines(damaged)
+        audit(damaged)
+        inject(damaged, 0, CorruptWeightsCommand())
+        with pods[0].faults.slow_restarts():
+            damaged.wait(lambda status: status["groups"][0]["drained_by"] or not audit(damaged), "it leaves service")
+            eventually(lambda: all(report_to_routers(damaged) for _ in range(8)), 60)
+            assert is_healthy(ask(damaged, 0), expected) and not lenders_in(peer.status())
+        wait_repaired(damaged)
+        wait_for_siblings(pods)
+        assert is_healthy(ask(damaged, 0), expected)
+        assert [server.group(0)["epoch"] for server in (damaged, peer)] == [2, 1]
 
 
 @pytest.mark.slow
