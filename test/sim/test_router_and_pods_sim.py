@@ -63,7 +63,7 @@ def never_resuming(self: pod_requests.PodRequests, report: Any, requests: list[I
 BROKEN = {
     "the router takes loans away": ((InFlight, "is_kept_by_pod", False), routed_faults.kills, 0, "has moved 2 times"),
     "the router guesses who waits": ((rebalance, "_makes_offers", lambda _: False), routed_faults.poison, 3, "poison"),
-    "there is no quarantine": ((Borrower, "_suspected_of", lambda *_: []), routed_faults.poison, 0, "poison"),
+    "there is no quarantine": ((Borrower, "_suspected_of", lambda *_: []), routed_faults.poison, 1, "poison"),
     "the router gives up what a pod has named": (
         (pod_requests.PodRequests, "note", never_resuming),
         routed_faults.overload,

@@ -61,6 +61,21 @@ async def test_only_the_quarantined_request_waits_for_its_pods_replica(fleet) ->
         assert await stays == RIGHT and ours.tries == [2, 2]
 
 
+async def test_a_request_stays_a_suspect_when_a_pod_without_a_replica_names_it_no_more(fleet) -> None:
+    """The pod has ended the request, and its error is still on the way."""
+    async with fleet(are_siblings=True) as ours:
+        result = await ours.begin(tokens=300)
+        await report(ours, QUARANTINED)
+        ours.workers[0].lose_replica()
+        lifecycle = ours.failover.groups.channels[0].lifecycle
+        await eventually(lambda: lifecycle.suspicions)
+        ours.workers[0].sibling.requests.clear()
+        await eventually(lambda: not lifecycle.sibling.requests)
+        assert [each.pod_report for each in ours.failover.dispatcher.in_flight.values()] == [QUARANTINED]
+        await ours.workers[0].die()
+        assert await result == RIGHT and ours.workers[1].attempts[0].is_suspect
+
+
 async def test_a_pod_that_hangs_keeps_a_quarantined_request_only_for_the_hold_timeout(fleet) -> None:
     async with fleet(are_siblings=True, hold_timeout=3.0, **SHORT_HANG) as ours:
         result = await ours.begin(tokens=300)
