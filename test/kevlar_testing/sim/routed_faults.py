@@ -14,8 +14,6 @@ PODS = 6
 RESTART_S = 20.0
 #: The faults begin after so much traffic, and come within the second time.
 CALM_S, FAULTS_S = 5.0, 20.0
-#: A fault may meet the requests that are sent to its pod so much later.
-UNNOTICED_S = 5.0
 #: shares of the fleet's capacity; with the first, the survivors have room for everything
 LOAD, OVERLOAD = 0.3, 1.1
 
@@ -52,7 +50,7 @@ def _strike(fleet: Fleet, count: int, *faults: Callable[[Pod], None]) -> None:
 
 
 async def _traffic(fleet: Fleet, load: float = LOAD) -> None:
-    await fleet.arrive(load, CALM_S + FAULTS_S + UNNOTICED_S)
+    await fleet.arrive(load, CALM_S + FAULTS_S + CALM_S)
 
 
 def _send_poison(fleet: Fleet) -> None:
@@ -105,7 +103,8 @@ STORIES = kills, hangs, poison, rollout, overload, everything
 
 def _faults_met(fleet: Fleet, client: Client) -> int:
     pods = {*client.sent_to, *client.runs.values()}
-    return sum(pod in pods and client.sent_at - UNNOTICED_S <= at <= client.progressed_at for at, pod in fleet.faults)
+    later = sum(pod in pods and client.sent_at <= at <= client.progressed_at for at, pod in fleet.faults)
+    return client.faulty_pods + later
 
 
 def _check_moves(routed: RoutedFleet, moves_per_fault: int) -> None:

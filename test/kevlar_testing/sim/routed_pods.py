@@ -50,6 +50,8 @@ class Client:
     exchange: Exchange = field(init=False)
     #: the pods to which the router has sent its request, in order
     sent_to: list[Pod] = field(default_factory=list)
+    #: how many of them had a fault already
+    faulty_pods: int = 0
     #: those that it has taken down, each as often as it has
     victims: list[Pod] = field(default_factory=list)
     #: `ClientRequest.runs`, of all its attempts
@@ -149,6 +151,8 @@ class _Connection:
             return self._reply(_SCORES)
         client, prompt = self._routed.clients[int(dict(headers)[b"x-client"])], body["input_ids"]
         client.sent_to.append(self.pod)
+        if self.pod.is_terminating or not self.pod.is_healthy:
+            client.faulty_pods += 1
         if not any(prompt):  # the client has had no token
             client.runs.clear()
         wanted, tokens = body["sampling_params"]["max_new_tokens"], []
