@@ -339,9 +339,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--run", nargs="*", choices=SYSTEMS, default=list(SYSTEMS), help="default: all")
     parser.add_argument("--routers", type=Path, help="virtual environment with sglang-router and smg")
-    parser.add_argument(
-        "--dynamo", type=Path, help="virtual environment with NVIDIA Dynamo: see docs/reference/conformance.md"
-    )
+    parser.add_argument("--dynamo", type=Path, help="virtual environment with NVIDIA Dynamo: see test/README.md")
     parser.add_argument(
         "--models", type=Path, default=ROOT / "models", help="as tools/tiny_models/make_models.py makes them"
     )

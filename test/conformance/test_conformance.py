@@ -2,7 +2,7 @@
 
 ./scripts/test test/conformance/test_conformance.py -m slow        (about 5 minutes on two idle cores)
 
-The same by hand, and against other systems: see docs/reference/conformance.md.
+The same by hand, and against other systems: see test/README.md.
 """
 
 from __future__ import annotations

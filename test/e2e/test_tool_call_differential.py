@@ -1,7 +1,7 @@
 """A failover in relay mode never changes a tool call: resumed responses against the worker's own uncut stream.
 
 SGLang's HTTP server, templates and parsers are real, and the model is scripted (`kevlar_testing.scripted`). This prints
-the table of tool call parsers in docs/reference/conformance.md:
+the table of tool call parsers in test/README.md:
 
 ./scripts/test test/e2e/test_tool_call_differential.py -m slow -s
 """
@@ -73,8 +73,9 @@ def test_every_parser_has_a_family_or_no_template_and_the_reference_says_which()
     for name, template in downloads.all_templates().items():
         is_forced, config = template_detection.detect_reasoning_pattern(template)
         assert template_detection.detect_tool_call_parser(template, None, config, is_forced) in {*tested, None}, name
+    results = (REPOSITORY / "test/README.md").read_text()
+    assert tested <= set(re.findall(r"^\|[^|]*\| `([\w-]+)`", results, re.MULTILINE))
     page = (REPOSITORY / "docs/reference/conformance.md").read_text()
-    assert tested <= set(re.findall(r"^\|[^|]*\| `([\w-]+)`", page, re.MULTILINE))
     assert all(f"`{parser}`" in page for parser in PARSERS_WITHOUT_TEMPLATE)
 
 
