@@ -1,4 +1,4 @@
-"""`./scripts/serve` on a machine with a mock GPU, up to the point where packages are downloaded."""
+"""`./scripts/serve` with a mock GPU, up to the point where packages are downloaded, and with mock servers."""
 
 from __future__ import annotations
 
@@ -40,3 +40,41 @@ def test_an_outdated_gpu_driver_causes_no_silent_fallback_to_cpu(tmp_path: Path)
         done = serve(tmp_path, *flags, **variables)
         assert done.returncode == 1 and "==> SGLang 1.0.2 for cpu" in done.stderr, done.stderr
     assert "KEVLAR_DEVICE gpu: must be" in serve(tmp_path, KEVLAR_DEVICE="gpu").stderr
+
+
+#: Stands in for the environment's Python. Its router exits once both siblings run, as if its port were taken.
+MOCK_PYTHON = """#!/usr/bin/env bash
+cd "$TMPDIR"
+case "$*" in
+    -c*) printf '%s\\n' --model-path "a model" ;;
+    *cluster.keys) echo "key-$$" ;;
+    *" serve "*) printf '%s\\n' "$SGLANG_KEVLAR_CLUSTER_KEY" "$@" >"starting.$$"; mv "starting.$$" "sibling.$$"
+        exec sleep 600 ;;
+    *" router "*) until [ "$(find . -name 'sibling.*' | wc -l)" = 2 ]; do sleep 0.05; done; exit 78 ;;
+esac
+"""
+
+
+def test_the_local_fleets_siblings_share_a_key_and_a_model_and_end_with_the_router(tmp_path: Path) -> None:
+    scripts = {
+        "scripts/serve": (REPOSITORY / "scripts/serve").read_text(),
+        "scripts/setup": "#!/bin/sh\n",
+        ".venv/bin/python": MOCK_PYTHON,
+    }
+    for name, text in scripts.items():
+        file = tmp_path / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+        file.chmod(0o755)
+    environment = {"PATH": os.environ["PATH"], "TMPDIR": str(tmp_path)}
+    command = [tmp_path / "scripts/serve", "--local-fleet"]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 78, done.stderr
+
+    siblings = {file.suffix[1:]: file.read_text().splitlines() for file in tmp_path.glob("sibling.*")}
+    (key,) = {words[0] for words in siblings.values()}
+    assert key.startswith("key-")
+    for pid, words in siblings.items():
+        assert "a model" in words
+        assert f"pid {pid}," in done.stderr
+        assert not Path("/proc", pid).exists()
