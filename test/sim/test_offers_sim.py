@@ -79,15 +79,28 @@ def test_a_pod_without_a_replica_offers_what_loses_no_work_if_another_pod(other_
         await core.drain_group(0, 600)
         for _ in range(PLACES if other_pod == "is full" else 0):
             routed.ask(200)
-        await asyncio.sleep(4)
+        await asyncio.sleep(4.1)
         await core.undrain_group(0)
-        pod.kill_rank()
         if other_pod == "has failed too":
-            await asyncio.sleep(0.01)
             other.kill_rank()
+        await asyncio.sleep(0.1)
+        pod.kill_rank()
         await asyncio.sleep(1.25)
         assert tries(clients) == ([2, 2, 1, 1] if other_pod == "is free" else [1] * 4)
         await routed.finish()
         assert all(each.is_right for each in routed.clients)
 
     play_routed(scenario, pods=2)
+
+
+def test_no_request_moves_between_pods_that_all_lack_a_replica() -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        for pod in routed.fleet.pods:
+            pod.kill_rank()
+        await asyncio.sleep(3)
+        clients = [routed.ask(5), routed.ask(5)]
+        await asyncio.sleep(routed.fleet.restart_s / 2)
+        assert tries(clients) == [1, 1]
+        await routed.finish()
+
+    play_routed(scenario, pods=3)

@@ -277,7 +277,8 @@ def _can_replace(target: Channel, source: Channel) -> bool:
     loses_exactness = source.lifecycle.known.exact and not target.lifecycle.known.exact
     # What cannot be sent to a borrowed group returns (`Dispatcher.take_back`).
     leaves_host = target.remote and not source.remote and not target.lifecycle.known.is_borrowed
-    return target is not source and not loses_exactness and not leaves_host
+    lacks_replica = target.lifecycle.sibling is not None and target.lifecycle.sibling.is_healthy is False
+    return target is not source and not (loses_exactness or leaves_host or lacks_replica)
 
 
 def _may_switch_weights(request: InFlight) -> bool:

@@ -20,6 +20,9 @@ LONG_STALL_S = 10.0
 OVERDUE_FACTOR = 2.0
 #: A group is remembered to have been quiet for this long. Groups that pause together are not seen to resume together.
 QUIET_MEMORY_S = 1.5
+#: An external worker that was late, and has recovered by itself, gets this multiple of its delay for so long.
+SLOWNESS_FACTOR = 2.0
+SLOWNESS_MEMORY_S = 60.0
 
 
 def stall_limit_s(expected_s: float) -> float:
@@ -47,7 +50,8 @@ class Stall(NamedTuple):
 class QuietTime:
     """The longest time without progress, innocent or not, that lasts or has just ended."""
 
-    def __init__(self) -> None:
+    def __init__(self, memory_s: float = QUIET_MEMORY_S) -> None:
+        self._memory_s = memory_s
         self._longest_s = 0.0
         self._seen_at = -math.inf
 
@@ -57,7 +61,7 @@ class QuietTime:
             self._seen_at = now
 
     def recent_s(self, now: float) -> float:
-        return self._longest_s if now - self._seen_at <= QUIET_MEMORY_S else 0.0
+        return self._longest_s if now - self._seen_at <= self._memory_s else 0.0
 
     def reported_s(self, now: float) -> int:
         """For another host. It is 0 while the group is healthy, so that it causes no message."""

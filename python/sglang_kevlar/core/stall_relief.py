@@ -63,7 +63,10 @@ class StallRelief:
         on_source.sort(key=lambda each: (not each.delivered_tokens, -each.priority, each.entry.context_tokens))
         leavers = dict.fromkeys(filter(self.may_leave, on_source))
         has_rivals = any(not each.entry.had_token and each not in leavers for each in on_source)
-        keeps_places = stalled_s < CONTESTED_PLACE_S and (has_rivals or self._source.lifecycle.foreign_requests > 0)
+        # A worker with siblings has lent what they would run at once. A pause under overload is soon over.
+        is_pod = self._source.lifecycle.sibling is not None
+        is_contested = has_rivals or self._source.lifecycle.foreign_requests > 0
+        keeps_places = stalled_s < CONTESTED_PLACE_S and (is_contested or is_pod)
         targets: dict[InFlight, int] = {}
         misfits = 0
         for request in leavers:
@@ -71,7 +74,7 @@ class StallRelief:
                 continue
             if (target := self._target_for(request, healthy, stalled_s)) is None:
                 continue
-            if keeps_places and request.entry.had_token and _would_queue(request, target):
+            if keeps_places and (request.entry.had_token or is_pod) and _would_queue(request, target):
                 continue
             cost_s = self._added_prefill_s(request, target)
             if self._spent_s[target.lifecycle] + cost_s > PREFILL_SHARE * stalled_s:

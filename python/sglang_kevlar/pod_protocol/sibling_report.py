@@ -29,6 +29,8 @@ class SiblingReport(msgspec.Struct, frozen=True):
     holder: ServerId = ""
     #: `GroupLoad.promotion_token_s` of this server's replicas
     promotion_token_s: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    #: whether a replica of its own serves, and is not suspect; None from an earlier release
+    is_healthy: bool | None = None
     #: whether the server is shutting down
     is_leaving: bool = False
     #: the server's --host-label; empty with an --admin-port, which hides the status from clients

@@ -38,12 +38,16 @@ def has_failed_elsewhere(request: InFlight) -> bool:
     return attempt is not None and attempt.is_suspect
 
 
+def has_healthy_replica(failover: Failover[Any]) -> bool:
+    return any(each.lifecycle.serves and not each.lifecycle.suspicions for each in failover.groups.channels.values())
+
+
 def request_reports(
     failover: Failover[Any], report_on: Callable[[InFlight], RequestReport]
 ) -> dict[str, RequestReport]:
     """`SiblingReport.requests`. To a router, the requests of a batch or of n > 1 are one."""
-    groups, reports = failover.groups, dict[str, RequestReport]()
-    is_healthy = any(each.lifecycle.serves and not each.lifecycle.suspicions for each in groups.channels.values())
+    reports: dict[str, RequestReport] = {}
+    is_healthy = has_healthy_replica(failover)
     for request in failover.dispatcher.in_flight.values():
         is_ordinary = is_healthy and not request.entry.strikes
         if is_ordinary or (attempt := _attempt_of(request)) is None:

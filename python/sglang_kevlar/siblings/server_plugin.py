@@ -50,6 +50,7 @@ from sglang_kevlar.siblings.route import LendingRoute, Links
 from sglang_kevlar.siblings.router_report import (
     ReportedHolder,
     has_failed_elsewhere,
+    has_healthy_replica,
     offered_requests,
     request_reports,
     server_id,
@@ -320,6 +321,7 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             server=self._server,
             holder=self._holder.server,
             promotion_token_s=max((load.promotion_token_s for load in loads), default=0.0),
+            is_healthy=has_healthy_replica(self._failover),
             is_leaving=self._frontend.manager.gracefully_exit,
             host="" if self._plan.kevlar.admin_port else self._own.location.node,
             protection="" if self._plan.kevlar.admin_port else self._protection(),

@@ -70,6 +70,7 @@ def decoding(now: float, **fields: Any) -> RankLoad:
     [
         pytest.param(lambda now: WorkerLook(tokens(now), frozen(now), True), 3, id="decode"),
         pytest.param(lambda now: WorkerLook(tokens(now), report(now), True), 3, id="detokenizer"),
+        pytest.param(lambda now: WorkerLook(tokens(now), frozen(now), True, says_healthy=True), 10, id="healthy-pod"),
         pytest.param(lambda now: WorkerLook(tokens(now), [decoding(now)], True, streamed=5), 4, id="detokenizer-queue"),
         pytest.param(
             lambda now: WorkerLook(tokens(now), frozen(now, num_waiting_uncached_tokens=8000), True),
@@ -298,3 +299,16 @@ async def test_the_router_tells_exact_resumes_from_approximate_ones_and_from_rep
             await eventually(lambda n=number: sum(each.delivered_tokens > 0 for each in requests.values()) > n)
         target = ours.failover.groups.channels[0]
         assert [max(each.resume_kind, target.resume_kind(each)) for each in requests.values()] == [*kinds]
+
+
+def test_a_worker_that_has_recovered_from_a_stall_gets_twice_as_long_for_a_minute() -> None:
+    pauses = {10: 4, 20: 7, 150: 4}
+    watch, outputs, stalled_in = StallWatch(8192, 0.0), 0, set()
+    for step in range(1, 1000):
+        now = step * LOOK_INTERVAL_S
+        pause = next((begin for begin, seconds in pauses.items() if begin < now < begin + seconds), None)
+        outputs += pause is None
+        watch.look(WorkerLook(outputs, [], True, is_probed=watch.needs_probe), now)
+        if watch.stall is not None:
+            stalled_in.add(pause)
+    assert stalled_in == {10, 150}

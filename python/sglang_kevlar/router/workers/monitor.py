@@ -36,10 +36,11 @@ from sglang_kevlar.router.workers import health, own_trouble
 from sglang_kevlar.router.workers.addresses import is_unreachable
 from sglang_kevlar.router.workers.handover import WorkerHandover
 from sglang_kevlar.router.workers.http import WorkerHttp
-from sglang_kevlar.router.workers.model_info import MODEL_INFO_PATHS, ModelInfo, ModelWatch, may_be_blocked
+from sglang_kevlar.router.workers.model_info import ModelInfo, ModelWatch, may_be_blocked
 from sglang_kevlar.router.workers.pod_requests import PodRequests
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.silence import Verdict, WorkerPoll, WorkerSilence
+from sglang_kevlar.router.workers.slow_polls import SlowPolls
 from sglang_kevlar.router.workers.stall_watch import IDLE_LOOK_INTERVAL_S, LOOK_INTERVAL_S, StallWatch, WorkerLook
 from sglang_kevlar.router.workers.table import ExternalWorker
 from sglang_kevlar.router.workers.worker_adapters import WorkerAdapters
@@ -55,7 +56,7 @@ FULL_KV_SHARE = 0.6
 POLL_INTERVAL_S = 1.0
 #: Interval between two polls of an unresponsive worker.
 FAST_POLL_INTERVAL_S = 0.1
-#: A worker that takes longer to respond to a poll is suspect.
+#: A worker that takes longer to respond to a poll is suspect. One that has been slow gets a longer timeout.
 POLL_TIMEOUT_S = 1.0
 #: Prompt tokens that a worker prefills in one batch (SGLang's --max-prefill-tokens).
 PREFILL_BATCH_TOKENS = 16_384
@@ -119,6 +120,7 @@ class WorkerMonitor:
         #: Why the worker was silent at the last poll that has shown anything; empty if it was not.
         self._why_silent = ""
         self._was_throttled = False
+        self._polls = SlowPolls(args.lease)
         #: Whether a proxy has answered the last poll in the worker's place.
         self._was_from_proxy = False
         #: Whether the worker has been silent for --lease, and is kept because a proxy may only throttle the polls.
@@ -231,13 +233,21 @@ class WorkerMonitor:
             return self._shared_reply
 
     @property
+    def _timeout_s(self) -> float:
+        return self._polls.timeout_s(POLL_TIMEOUT_S)
+
+    @property
+    def _is_slow(self) -> bool:
+        return self._polls.last_s > POLL_TIMEOUT_S
+
+    @property
     def _tokens(self) -> int:
         return 0 if self.channel is None else self.channel.tokens
 
     async def poll_until_lost(self) -> Loss:
         """Poll the worker. Returns when its HTTP server has been silent for --lease, or its scheduler hangs."""
         polled_at = first_unanswered_at = clock.monotonic()
-        silent_for, tokens = 0.0, 0
+        silent_for, tokens, answers = 0.0, 0, 0
         #: `WorkerChannel.tokens_to_encode` at the last polls that the worker answered
         encoded = deque([0], maxlen=ENCODE_POLLS)
         while True:
@@ -246,6 +256,7 @@ class WorkerMonitor:
             if not silent_for:
                 first_unanswered_at = clock.monotonic()
             waiting, to_encode = (len(channel.on_next_answer), channel.tokens_to_encode) if channel else (0, 0)
+            timeout_s = self._timeout_s
             try:
                 silent = self._note(await self._ask())
             except _OwnTroubleError as trouble:
@@ -257,9 +268,11 @@ class WorkerMonitor:
             poll, now = await self._poll(responds=not silent), clock.monotonic()
             # Only time during which we polled counts, and a worker that generates tokens is alive however slow it is.
             # If a poll took longer than it can, the router itself has stalled, and that is why the poll has timed out.
-            longest_s = 0.0 if self._was_throttled else POLL_INTERVAL_S + POLL_TIMEOUT_S
+            longest_s = 0.0 if self._was_throttled else POLL_INTERVAL_S + timeout_s
             elapsed, polled_at = min(now - polled_at, longest_s), now
-            silent_for = silent_for + elapsed if silent and poll.tokens == tokens else 0.0
+            is_alive = (poll.tokens, self._polls.answers) != (tokens, answers)
+            silent_for = silent_for + elapsed if silent and not is_alive else 0.0
+            answers = self._polls.answers
             if poll.tokens != tokens:
                 self.paused_since = None
             self._is_excused = self._may_be_silent(now)
@@ -313,7 +326,8 @@ class WorkerMonitor:
                 self._on_suspicion(self._suspicion(self._why_silent))
 
     def _look_at(self, channel: WorkerChannel) -> WorkerLook:
-        is_unseen = bool(self._why_silent or self._own_trouble) or self._was_throttled
+        is_unseen = bool(self._why_silent or self._own_trouble) or self._was_throttled or self._is_slow
+        report = channel.lifecycle.sibling
         return WorkerLook(
             outputs=channel.tokens + self.passed_probes,
             loads=channel.loads,
@@ -326,6 +340,7 @@ class WorkerMonitor:
             may_stall=not (is_unseen or self._says_unready or self._is_excused),
             has_requests=channel.runs_model,
             streamed=channel.streamed,
+            says_healthy=report is not None and bool(report.is_healthy),
         )
 
     def _interval_s(self, silent_for: float) -> float:
@@ -345,7 +360,8 @@ class WorkerMonitor:
         stalled = "" if self._stalls.stall is None else f"{self.http.url} has stalled"
         hangs = self.silence.suspicion or stalled
         nameless = "" if self._worker.lifecycle.ending else self._why_nameless()
-        return nameless or silent or self._model_watch.suspicion or hangs or self.unready
+        slow = f"{self.http.url} responds slowly" if self._is_slow else ""
+        return nameless or silent or self._model_watch.suspicion or hangs or self.unready or slow
 
     def _why_nameless(self) -> str:
         return f"the host name of {self.http.url} no longer exists" if self.http.host.is_gone else ""
@@ -386,7 +402,7 @@ class WorkerMonitor:
             await asyncio.sleep(interval_s)
             interval_s = POLL_INTERVAL_S
             try:
-                status, lost_for_s = await health.readiness(self.http, POLL_TIMEOUT_S)
+                status, lost_for_s = await health.readiness(self.http, self._timeout_s)
             except OSError:
                 continue
             if status == 429:
@@ -450,7 +466,7 @@ class WorkerMonitor:
         """
         url = self.http.url
         try:
-            status, content = await self.http.ask(*MODEL_INFO_PATHS, seconds=POLL_TIMEOUT_S)
+            status, content = await self._polls.ask(self.http, self._timeout_s)
             if may_be_blocked(status, content):
                 if (failure := await health.server_info_failure(self.http, POLL_TIMEOUT_S)) is None:
                     self._note_weights(None)
@@ -524,7 +540,7 @@ class WorkerMonitor:
         if responds:
             try:
                 asks = _ASK_FOR_SIBLING_REPORT if self.facts.is_kevlar else b""
-                _, content = await channel.http.ask(_LOADS_PATH, seconds=POLL_TIMEOUT_S, headers=asks)
+                _, content = await channel.http.ask(_LOADS_PATH, seconds=self._timeout_s, headers=asks)
                 channel.set_loads(content["loads"])
                 self._note_sibling_report(lifecycle, content.get(REPORT_FIELD))
                 self._worker.corruption = msgspec.convert(content.get(CORRUPTION_FIELD), CorruptionReport | None)
@@ -570,7 +586,7 @@ class WorkerMonitor:
         """For a decision that cannot wait for the next poll."""
         lifecycle = self._worker.lifecycle
         with suppress(OSError):
-            _, content = await self.http.ask(_LOADS_PATH, seconds=POLL_TIMEOUT_S, headers=_ASK_FOR_SIBLING_REPORT)
+            _, content = await self.http.ask(_LOADS_PATH, seconds=self._timeout_s, headers=_ASK_FOR_SIBLING_REPORT)
             if isinstance(content, dict):
                 self._note_sibling_report(lifecycle, content.get(REPORT_FIELD))
 
@@ -606,6 +622,7 @@ class WorkerMonitor:
         self.stop_probe()
         if self._confirming is not None:
             self._confirming.cancel()
+        self._polls.close()
         if self._handover is not None:
             self._handover.close()
 

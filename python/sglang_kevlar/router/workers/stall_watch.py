@@ -14,7 +14,15 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from sglang_kevlar.core.prefill_time import MIN_PREFILL_TOKENS, tail_cost
-from sglang_kevlar.core.stall import LONG_STALL_S, MIN_STALL_S, Stall, stall_limit_s
+from sglang_kevlar.core.stall import (
+    LONG_STALL_S,
+    MIN_STALL_S,
+    SLOWNESS_FACTOR,
+    SLOWNESS_MEMORY_S,
+    QuietTime,
+    Stall,
+    stall_limit_s,
+)
 from sglang_kevlar.core.step_times import StepCounters
 from sglang_kevlar.router.workers.queue_signs import FRESH_DECODE_STEPS
 from sglang_kevlar.router.workers.silence import RankLoad
@@ -66,6 +74,8 @@ class WorkerLook(NamedTuple):
     has_requests: bool = True
     #: how many requests get each token as it is generated, with those that have had none yet
     streamed: int = 0
+    #: `SiblingReport.is_healthy`
+    says_healthy: bool = False
 
 
 class _LostOutput:
@@ -102,6 +112,8 @@ class StallWatch:
         self._certain_since = now
         #: The last two waits for progress. Only two long ones show that the worker is slow.
         self._gaps_s = deque([0.0], maxlen=2)
+        #: the stalls that have ended by themselves
+        self._false_alarms = QuietTime(SLOWNESS_MEMORY_S)
         self._has_requests = False
         #: the watched seconds for which a probe has waited
         self._probed_s = 0.0
@@ -152,10 +164,18 @@ class StallWatch:
         if may_have_new_prompts:  # the limit never shrinks, because an abort does not end a prefill that runs
             self._limit_s = max(self._limit_s, self._stall_limit_s(seen))
         has_failed_probe = self._probed_s >= (PROBE_S if seen.loads else HEALTH_PROBE_S) - LOOK_INTERVAL_S / 2
-        if self.quiet_s >= self._limit_s and has_failed_probe:
+        if self.quiet_s >= max(self._limit_s, self._patience_s(seen, now)) and has_failed_probe:
             self.stall = Stall(now - self.quiet_s, self._certain_since, prefilled_before=self._prefilled_before)
 
+    def _patience_s(self, seen: WorkerLook, now: float) -> float:
+        """A pod sees its own forward passes. And a worker whose stalls end by themselves is only slow."""
+        if seen.says_healthy:
+            return LONG_STALL_S
+        return min(LONG_STALL_S, SLOWNESS_FACTOR * self._false_alarms.recent_s(now))
+
     def _on_progress(self, seen: WorkerLook, gap_s: float, now: float) -> None:
+        if self.quiet_s >= self._limit_s:
+            self._false_alarms.note(self.quiet_s, now)
         self._gaps_s.append(max(0.0, gap_s))
         self.stall = None
         self.quiet_s = 0.0
