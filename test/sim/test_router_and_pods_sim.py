@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from kevlar_testing.fakes.relay_world import eventually
 from kevlar_testing.sim import routed_faults
 from kevlar_testing.sim.controllers_replica import Poison
 from kevlar_testing.sim.routed_pods import Client, RoutedFleet, play_routed
@@ -266,6 +267,23 @@ def test_the_router_leaves_alone_what_the_siblings_of_a_dead_rank_run(is_stream:
         assert len(routed.fleet.loans) == len(hit) == 3
         assert all(each.is_right and len(each.sent_to) == 1 for each in routed.clients)
         assert all(each.sent_to != hit[0].sent_to for each in later)
+
+    play_routed(scenario, pods=3)
+
+
+def test_the_router_leaves_alone_what_a_stalled_pod_has_lent_since_its_last_report(monkeypatch) -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        client = routed.ask(60)
+        await asyncio.sleep(2)
+        pod = client.sent_to[0]
+        seen = routed.router.workers[routed.fleet.pods.index(pod)].lifecycle
+        with monkeypatch.context() as without_lenders:
+            without_lenders.setattr(Borrower, "lenders_for", lambda *_: ())
+            pod.stall(20)
+            await eventually(lambda: not seen.sibling.is_healthy)
+        await pod.actor.drainer.poll()
+        await routed.finish()
+        assert client.is_right and client.sent_to == [pod]
 
     play_routed(scenario, pods=3)
 

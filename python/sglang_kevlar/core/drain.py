@@ -186,7 +186,8 @@ class Drainer:
                 return
             relief = self._relief_of(channel)
             has_successor = not channel.lifecycle.serves or self.groups.is_borrowing()
-            if has_successor and (targets := relief.plan(clock.monotonic())):
+            # A pod may have lent its requests since the last poll.
+            if has_successor and channel.confirm_reports() and (targets := relief.plan(clock.monotonic())):
                 self._relieved.add(channel)
                 self._migrate(channel, targets, channel.lifecycle.why_suspect, "hang")
 

@@ -133,8 +133,8 @@ class Channel:
         """The wire ids that are known to wait in the group, the most urgent first, each with the time since when."""
         return self.reported_queue
 
-    def confirm_offers(self) -> bool:
-        """Whether the worker has made its offers just now. If not, it is asked, and the core polls after its reply."""
+    def confirm_reports(self) -> bool:
+        """False if a worker's reports on its requests may be old. It is then asked, and the core polls afterwards."""
         return True
 
     @property

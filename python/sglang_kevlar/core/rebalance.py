@@ -349,7 +349,7 @@ class Rebalancer:
         request, source = queued.request, queued.load
         if source is None or queued.is_retracted or not _needs_offer(request, source):
             return True
-        return self._groups.channels[source.lifecycle.group].confirm_offers() and request.is_offered
+        return self._groups.channels[source.lifecycle.group].confirm_reports() and request.is_offered
 
     def _requeue_stream(
         self, queued: Queued, source: GroupLoad, targets: Targets, streams: Counter[int]

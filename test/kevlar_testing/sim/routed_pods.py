@@ -148,6 +148,8 @@ class _Connection:
 
     async def _generate(self, body: dict[str, Any], headers: Headers) -> None:
         if str(body.get("rid")).startswith(PROBE_RID_PREFIX):
+            if not self.pod.is_healthy:  # then only a sibling, or a restart, gives it a token
+                await self.pod.serve(self._routed.fleet.new_request(1, 2), headers=headers)
             return self._reply(_SCORES)
         client, prompt = self._routed.clients[int(dict(headers)[b"x-client"])], body["input_ids"]
         client.sent_to.append(self.pod)

@@ -68,7 +68,7 @@ ENCODE_POLLS = 3
 #: A worker that runs SGLang-Kevlar is lost when it has had no replica for this long. A warm standby takes less. It
 #: exceeds `POLL_INTERVAL_S`, so that workers which fail together are not given each other's requests.
 NO_REPLICA_GRACE_S = 1.5
-#: The core moves queued requests within this time after the poll that has confirmed their offers.
+#: The core moves requests within this time after the poll that has confirmed the reports on them.
 CONFIRMED_FOR_S = 0.1
 _LOADS_PATH = "/v1/loads?include=core"
 _ASK_FOR_SIBLING_REPORT = REPORT_HEADER + b": 1\r\n"
@@ -135,7 +135,7 @@ class WorkerMonitor:
         self.ranks = DpRankChoice(facts.ranks, args) if args.dp_aware and facts.ranks > 1 else None
         self.channel: WorkerChannel | None = None
         self.on_weights_changed: Callable[[], None] = lambda: None
-        #: Called when `GroupLifecycle.ending` has changed, and when offers are confirmed.
+        #: Called when `GroupLifecycle.ending` has changed, and when reports are confirmed.
         self.on_changed: Callable[[], None] = lambda: None
         self._handover: WorkerHandover | None = None
         #: Why the worker should get no new requests; empty if it should.
@@ -160,7 +160,7 @@ class WorkerMonitor:
         self._usable_at = clock.monotonic()
         self._usable_tokens = 0
         self._pod_requests = PodRequests(args)
-        #: The poll for `confirm_offers`, and the monotonic time of its last reply.
+        #: The poll for `confirm_reports`, and the monotonic time of its last reply.
         self._confirming: asyncio.Task[None] | None = None
         self._confirmed_at = -math.inf
         #: Monotonic time since which a verdict of `silence` has been put off for a quarantine; None if none is.
@@ -174,22 +174,20 @@ class WorkerMonitor:
         request = drainer.dispatcher.find(wire_rid, self.channel) or drainer.planned.find(wire_rid)
         return b"" if request is None else self._pod_requests.header_line(request, wire_rid)
 
-    def confirm_offers(self) -> bool:
-        """See `Channel.confirm_offers`."""
-        if clock.monotonic() - self._confirmed_at < CONFIRMED_FOR_S:
+    def confirm_reports(self) -> bool:
+        """See `Channel.confirm_reports`."""
+        if self._worker.lifecycle.sibling is None or clock.monotonic() - self._confirmed_at < CONFIRMED_FOR_S:
             return True
         if self._confirming is None or self._confirming.done():
-            self._confirming = asyncio.ensure_future(self._poll_offers())
+            self._confirming = asyncio.ensure_future(self._poll_to_confirm())
         return False
 
-    async def _poll_offers(self) -> None:
-        lifecycle = self._worker.lifecycle
-        earlier = lifecycle.sibling
+    async def _poll_to_confirm(self) -> None:
+        """A poll that fails counts too, or a worker that does not respond would keep its requests."""
         self._pod_requests.expect_news()
         await self._poll_sibling_report()
-        if lifecycle.sibling is not earlier:
-            self._confirmed_at = clock.monotonic()
-            self.on_changed()
+        self._confirmed_at = clock.monotonic()
+        self.on_changed()
 
     async def is_alive(self, lifecycle: GroupLifecycle, was_misrouted: bool = False) -> bool:
         """Whether the worker is alive after a request has failed there. Waits until it responds or its epoch ends.

@@ -172,7 +172,7 @@ class ExternalWorkers(GroupSource):
             pairs,
             monitor.ranks,
             monitor.attempt_header,
-            monitor.confirm_offers,
+            monitor.confirm_reports,
         )
         monitor.channel = self._open_channel(epoch)
         if monitor.facts.worker_type:

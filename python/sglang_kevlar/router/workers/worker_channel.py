@@ -73,8 +73,8 @@ class WorkerEpoch:
     ranks: DpRankChoice | None = None
     #: `WorkerMonitor.attempt_header`
     attempt_header: Callable[[str], bytes] = lambda wire_rid: b""
-    #: `WorkerMonitor.confirm_offers`
-    confirm_offers: Callable[[], bool] = lambda: True
+    #: `WorkerMonitor.confirm_reports`
+    confirm_reports: Callable[[], bool] = lambda: True
 
 
 class ChannelTask(ABC):
@@ -100,7 +100,7 @@ class WorkerChannel(QueuedChannel):
         self._is_replaced_by_proxy = epoch.is_replaced_by_proxy
         self._renew_probe = epoch.renew_probe
         self.attempt_header = epoch.attempt_header
-        self._confirm_offers = epoch.confirm_offers
+        self._confirm_reports = epoch.confirm_reports
         #: Whether polls keep the label of the worker's weights up to date.
         self.is_label_polled = True
         #: For each request, that label when the core last let the request go here.
@@ -202,8 +202,8 @@ class WorkerChannel(QueuedChannel):
     def queued(self) -> Iterable[tuple[str, float]]:
         return self._signs.retracted().items()
 
-    def confirm_offers(self) -> bool:
-        return self._confirm_offers()
+    def confirm_reports(self) -> bool:
+        return self._confirm_reports()
 
     def awaits_output(self, wire_rid: str) -> bool:
         return wire_rid in self.prompt_tokens
