@@ -134,7 +134,8 @@ def running_fleet(args: argparse.Namespace, logs: Path, streams: int, tokens: in
         router = Server(None, logs / "router.log", *RELAY_MODE, behind=urls, env=environment, cold=True)
         fleet = PodFleet(pods, stack.enter_context(router))
         stack.callback(fleet.remove_signalled)
-        fleet.wait_for_kv_holders()
+        if args.victim_checkout == args.survivor_checkout:  # versions may differ in the format of their KV
+            fleet.wait_for_kv_holders()
         yield fleet
 
 
