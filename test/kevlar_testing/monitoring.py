@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
+import subprocess
 from collections import defaultdict
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 from kevlar_testing.paths import REPOSITORY
@@ -43,6 +47,19 @@ def expressions() -> list[tuple[str, str]]:
     for name, value in (("$__rate_interval", "1m"), ("$__interval", "1m"), ("$__range", "15m")):
         found = [(where, expression.replace(name, value)) for where, expression in found]
     return found
+
+
+def first_query(title: str, duration: str) -> str:
+    """The first PromQL expression of a panel, with ``duration`` as its range."""
+    (panel,) = (each for each in dashboard()["panels"] if each["title"] == title)
+    return re.sub(r"\$__\w+", duration, panel["targets"][0]["expr"])
+
+
+def promtool(*arguments: str | Path) -> None:
+    if shutil.which("promtool") is None:
+        pytest.skip("no promtool (Debian: apt-get install prometheus)")
+    result = subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=60)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def used(expression: str) -> Iterator[tuple[str, set[str]]]:

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -16,6 +14,7 @@ import yaml
 
 from kevlar_testing import monitoring
 from kevlar_testing.fakes.metrics_steps import values as samples
+from kevlar_testing.monitoring import promtool
 
 
 def test_every_alert_has_a_unique_name_a_severity_and_a_description() -> None:
@@ -72,13 +71,6 @@ def test_a_missing_metric_or_label_is_reported() -> None:
     assert any("no metric sglang_kevlar_held_requests" in one for one in monitoring.missing(renamed))
     unlabelled = "\n".join(lines).replace('kind="x"', 'sort="x"')
     assert any("has no label kind" in one for one in monitoring.missing(unlabelled))
-
-
-def promtool(*arguments: str | Path) -> None:
-    if shutil.which("promtool") is None:
-        pytest.skip("no promtool (Debian: apt-get install prometheus)")
-    result = subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=60)
-    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_promtool_accepts_the_alerts_and_the_config(tmp_path: Path) -> None:

@@ -609,8 +609,10 @@ def _log_verdict(incident: Incident, loss: GroupLost, suspects: int, prime_suspe
     if loss.is_on_purpose:
         return
     evidence = [loss.cause[:300]]
-    if incident.verdict in (BlameVerdict.OPEN, BlameVerdict.LOAD) or loss.facts.is_from_outside:
-        evidence.append(str(loss.facts))
+    facts = loss.facts
+    knows_site = facts.site != "rank" or facts.batch is not None or bool(facts.signature)  # a router never does
+    if facts.is_from_outside or (knows_site and incident.verdict in (BlameVerdict.OPEN, BlameVerdict.LOAD)):
+        evidence.append(str(facts))
     if incident.is_common:
         evidence.append("another group failed at the same time")
     if incident.facts.was_recently_reset:

@@ -25,7 +25,7 @@ from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.group_load import GroupLoad
 from sglang_kevlar.core.group_source import CannotSendError, Channel
 from sglang_kevlar.core.in_flight import Call, InFlight
-from sglang_kevlar.core.interfaces import Abort, Clients, RequestEvents, RequestHooks
+from sglang_kevlar.core.interfaces import Abort, Clients, RequestEvents, RequestHooks, ResponseOutcome
 from sglang_kevlar.core.journal import Attempt, Entry, Journal
 from sglang_kevlar.core.loop_budget import PerIterationLimiter
 from sglang_kevlar.core.placement import Cause, Demand
@@ -867,10 +867,20 @@ class Dispatcher(Generic[RequestT]):
         if request.outcome is not None:
             request.outcome.rids.pop(entry.rid, None)
         self.redirected.discard(entry.rid)
-        self.events.gone(entry.rid, is_aborted=request.abort_requested)
+        self.events.gone(entry.rid, _ending_of(request, refusal))
 
     def _pass_on_strikes(self, request: RequestT) -> None:
         retry = self.detector.on_unfinished(request, self.in_flight.values())
         if retry is not None and retry.entry.rid in self.waiting:
             self.trials.hold(retry)
             self.waiting.requeue([retry.entry.rid])
+
+
+def _ending_of(request: InFlight, refusal: Failure | None) -> ResponseOutcome:
+    if request.is_lent or (refusal is not None and not refusal.reaches_client):
+        return "taken_back"
+    if refusal is not None:
+        return "lost"
+    if request.abort_requested:
+        return "taken_back" if request.is_from_router else "aborted"
+    return "saved"

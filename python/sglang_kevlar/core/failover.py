@@ -100,6 +100,7 @@ class Failover(ABC, Generic[RequestT]):
         self.dispatcher: Dispatcher[RequestT] = Dispatcher(
             settings, journal, self.groups, clients, events, self.hooks, make_abort, self.spawn
         )
+        events.requests = self.dispatcher.in_flight
         self.slots = RequestSlots(settings, self.groups, events)
         self.drainer = Drainer(self.groups, self.dispatcher, self.lock)
         self.rebalancer = Rebalancer(self.groups, self.dispatcher, self.lock)

@@ -222,6 +222,11 @@ class InFlight(ABC):
         return Match.EQUAL if own == there else Match.DIFFERENT
 
     @property
+    def is_from_router(self) -> bool:
+        """Whether our router has sent it. That router may abort it to resume it elsewhere."""
+        return False
+
+    @property
     def shows_progress(self) -> bool:
         """False if the request may have been running for long without any output."""
         return bool(self.delivered_tokens) or self.migrates_without_loss

@@ -17,6 +17,9 @@ from sglang_kevlar.core.membership import GroupReady
 from sglang_kevlar.core.recovery import Recovery
 
 DiscardOutcome = Literal["done", "failed"]
+#: What has become of a response. "saved": it is complete, or has resumed. "taken_back": our router or a sibling, which
+#: has the client, has withdrawn the request, and knows the rest.
+ResponseOutcome = Literal["saved", "lost", "aborted", "taken_back"]
 
 
 class RequestHooks:
@@ -114,6 +117,9 @@ class Clients(Protocol):
 class RequestEvents(Protocol):
     """Records failovers for the log, the status and the metrics (`observability.events.FailoverEvents`)."""
 
+    #: `Dispatcher.in_flight`
+    requests: Mapping[str, InFlight]
+
     def failover(
         self, *, group: int, epoch: int, cause: str, kind: str, detect_ms: float, rids: Iterable[str], host: str = ""
     ) -> None: ...
@@ -136,7 +142,9 @@ class RequestEvents(Protocol):
 
     def refused(self, rid: str, kind: str, reason: str) -> None: ...
 
-    def gone(self, rid: str, is_aborted: bool = False) -> None: ...
+    def stays(self, rid: str) -> None: ...
+
+    def gone(self, rid: str, ending: ResponseOutcome = "saved") -> None: ...
 
     def close(self) -> None: ...
 

@@ -108,7 +108,7 @@ class PlannedMoves:
         move.refused_by.add(move.pending[0].lifecycle)
         move.pending = None
         move.is_given_up = not may_try_others
-        self._dispatcher.events.gone(request.entry.rid)
+        self._dispatcher.events.stays(request.entry.rid)
         said = "Request %r stays on worker group %d, and does not move to group %d: %.300s"
         logger.warning(said, request.entry.rid, move.source.group, attempt.group, why)
 

@@ -226,7 +226,7 @@ def format_failovers(failovers: Sequence[Json]) -> str:
     if not failovers:
         return "none"
     head = ["TIME", "GROUP", "CAUSE", "DETECTION", "MIGRATED", "RECOMPUTED", "REUSED", "STALL P50", "MAX"]
-    head += ["ERRORS", "ABORTED", "RECOVERY"]
+    head += ["SAVED", "LOST", "ABORTED", "RECOVERY"]
     return "\n".join([_table(head, [_failover(failover) for failover in failovers]), *_borrowed(failovers)])
 
 
@@ -248,7 +248,9 @@ def _failover(failover: Json) -> list[str]:
         _milliseconds(failover.get("detect_ms")),
         *(_cell(failover.get(name)) for name in ("redirected", "recomputed_tokens", "restored_tokens")),
         *(_milliseconds(stall.get(name)) for name in ("p50", "max")),
-        *(_cell(failover.get(name)) for name in ("refused", "aborted")),
+        _cell(failover.get("saved")),
+        _cell(failover.get("lost", failover.get("refused"))),  # an older server counts only its own refusals
+        _cell(failover.get("aborted")),
         _recovery(failover.get("recovery") or {}),
     ]
 

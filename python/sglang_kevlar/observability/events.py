@@ -10,27 +10,30 @@ import json
 import logging
 import statistics
 import time
-from collections import Counter, OrderedDict, deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple, get_args
 
 import msgspec
 
 from sglang_kevlar.core import clock
+from sglang_kevlar.core.group_messages import LossKind
 from sglang_kevlar.core.hang_report import HangReport
+from sglang_kevlar.core.in_flight import InFlight
+from sglang_kevlar.core.interfaces import ResponseOutcome
 from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.core.traced_rids import as_client_knows_it
+from sglang_kevlar.observability.failover_record import INDIRECT_KIND, FailoverRecord, ReportedHang
+from sglang_kevlar.observability.interruptions import TrackedResponse
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stalls import Stall
+from sglang_kevlar.pod_protocol.fault_report import FaultReport
 
 logger = logging.getLogger("sglang_kevlar.events")
 
 HISTORY = 256
-#: For how many requests of one failover the stall is kept, for the median. With more requests it is the median of the
-#: first ones.
-STALLS_KEPT = 4096
 #: Ids come from clients, so they are cut to this length.
 RID_CHARS = 128
 #: how many ids one line lists
@@ -38,99 +41,8 @@ REFUSED_LISTED = 1000
 #: A reason for which requests wait is logged once it has lasted this long, and again at this interval.
 WAIT_LOGGED_AFTER_S = 1.0
 WAIT_LOG_INTERVAL_S = 60.0
-#: A hang report belongs to the failovers of its epoch that begin within this time before or after it.
-HANG_REPORT_WITHIN_S = 5.0
 #: So many of the latest failovers with a hang report show its whole text, and the others its summary.
 HANG_TEXTS_SHOWN = 4
-
-
-@dataclass(frozen=True)
-class _ReportedHang:
-    at: float  # monotonic seconds
-    group: int
-    epoch: int
-    report: HangReport
-
-
-@dataclass
-class _Failover:
-    """One failover. It stays open while requests are pending; then its line is written."""
-
-    at: float  # seconds since 1970
-    lost_at: float  # monotonic seconds
-    group: int
-    epoch: int
-    cause: str
-    kind: str
-    detect_ms: float
-    pending: set[str]
-    #: `Place.host` of the group
-    host: str
-    redirected: int = 0
-    recomputed_tokens: int = 0
-    restored_tokens: int = 0
-    held: int = 0
-    #: requests that ended before they had resumed, because their client disconnected or aborted them
-    aborted: int = 0
-    refused: list[str] = field(default_factory=list)
-    #: how many requests have resumed on each sibling, by its name
-    borrowed: Counter[str] = field(default_factory=Counter)
-    #: the stall of each resumed request in seconds; emptied when the line is written
-    stalls: list[float] = field(default_factory=list)
-    stall_max: float = 0.0
-    stall_ms: dict[str, float] | None = None
-    #: None until the group is ready again, and if it does not say how
-    recovery: Recovery | None = None
-    hang_report: HangReport | None = None
-
-    def take_if_own(self, reported: _ReportedHang) -> None:
-        is_same_hang = self.kind == "hang" and (self.group, self.epoch) == (reported.group, reported.epoch)
-        began_at = self.lost_at + self.detect_ms / 1000
-        if is_same_hang and abs(reported.at - began_at) <= HANG_REPORT_WITHIN_S:
-            self.hang_report = reported.report
-
-    def resumed(self, stall_s: float) -> None:
-        self.stall_max = max(self.stall_max, stall_s)
-        if len(self.stalls) < STALLS_KEPT:
-            self.stalls.append(stall_s)
-
-    def stall(self) -> dict[str, float] | None:
-        """How long streams stalled, see `FailoverEvents.resumed`; None while none has resumed."""
-        if self.stall_ms is not None or not self.stalls:
-            return self.stall_ms
-        p50 = sorted(self.stalls)[len(self.stalls) // 2]
-        return {"p50": round(p50 * 1e3, 3), "max": round(self.stall_max * 1e3, 3)}
-
-    def settled(self) -> None:
-        self.stall_ms = self.stall()
-        self.stalls = []
-
-    def counts(self) -> dict[str, Any]:
-        """What the log and /kevlar/status have in common."""
-        return {
-            "group": self.group,
-            "epoch": self.epoch,
-            "cause": self.cause,
-            "kind": self.kind,
-            "detect_ms": round(self.detect_ms, 3),
-            "redirected": self.redirected,
-            "recomputed_tokens": self.recomputed_tokens,
-            "restored_tokens": self.restored_tokens,
-            "stall_ms": self.stall(),
-            "held": self.held,
-            "aborted": self.aborted,
-            **({"host": self.host} if self.host else {}),
-            **({"borrowed": dict(self.borrowed)} if self.borrowed else {}),
-        }
-
-    def status(self, shows_hang_text: bool) -> dict[str, Any]:
-        at = datetime.fromtimestamp(self.at, UTC).isoformat(timespec="milliseconds")
-        requests = {"refused": len(self.refused), "pending": len(self.pending)}
-        hang = None
-        if self.hang_report is not None:
-            hang = {"summary": self.hang_report.summary, "text": self.hang_report.text if shows_hang_text else None}
-        recovery = msgspec.to_builtins(self.recovery)
-        return {"at": at, **self.counts(), **requests, "recovery": recovery, "hang_report": hang}
 
 
 @dataclass(frozen=True)
@@ -148,6 +60,18 @@ class Redirect:
     restored_tokens: int
 
 
+class ReportingPod(NamedTuple):
+    """A router's worker that reports its faults (`pod_protocol.fault_report`)."""
+
+    #: `SiblingReport.server`
+    server: str
+    group: int
+    epoch: int
+    host: str
+    #: Each of its streams has had a token since then (monotonic time), even if a parser has held it back.
+    tokens_since: float = 0.0
+
+
 class FailoverEvents:
     """The frontend reports each step here, from one thread.
 
@@ -155,14 +79,16 @@ class FailoverEvents:
     `refused`, is `gone` (finished, aborted, or its client has left), or loses its group again. When no request is
     pending, the counts are final and the line of the failover is written. It is written before that if HISTORY later
     failovers push this one out, or at `close`.
+
+    A router has one record for each fault of a `ReportingPod`, and writes its line again whenever it has grown.
     """
 
     def __init__(self, metrics: NoMetrics, wall_clock: Callable[[], float] = time.time) -> None:
         self._metrics = metrics
         self._wall_clock = wall_clock
-        self._history: OrderedDict[int, _Failover] = OrderedDict()
+        self._history: OrderedDict[int, FailoverRecord] = OrderedDict()
         self._count = 0
-        self._failover_of: dict[str, int] = {}
+        self._failover_of: dict[str, FailoverRecord] = {}
         #: for each pending request, the group and epoch to which it was sent
         self._sent_to: dict[str, tuple[int, int]] = {}
         #: for each pending request that was sent to a sibling, the sibling's name
@@ -174,24 +100,53 @@ class FailoverEvents:
         self._waiting: Mapping[str, int] = {}
         self._wait_log_due: dict[str, float] = {}
         #: the latest ones, for streams that leave a stalled group only after its report has come
-        self._hangs: deque[_ReportedHang] = deque(maxlen=HANG_TEXTS_SHOWN)
+        self._hangs: deque[ReportedHang] = deque(maxlen=HANG_TEXTS_SHOWN)
+        #: the requests in flight that were interrupted, or that a pod may report
+        self._responses: dict[str, TrackedResponse] = {}
+        #: by group
+        self._pods: dict[int, ReportingPod] = {}
+        #: `Dispatcher.in_flight`
+        self.requests: Mapping[str, InFlight] = {}
+        #: returns the name of an `InFlight.adapter`
+        self.adapter_name: Callable[[str], str] = str
+        #: returns a request's `TrackedResponse.name_for_router`
+        self.name_for_router: Callable[[InFlight], str] = lambda _: ""
 
     def failover(
         self, *, group: int, epoch: int, cause: str, kind: str, detect_ms: float, rids: Iterable[str], host: str = ""
     ) -> None:
         """A group was lost with the requests ``rids``. ``kind`` is one of a few words, and a label in the metrics."""
-        lost_at = clock.monotonic() - detect_ms / 1000
-        record = _Failover(self._wall_clock(), lost_at, group, epoch, cause, kind, detect_ms, set(rids), host)
-        for rid in record.pending:
+        now, interrupted = clock.monotonic(), set(rids)
+        sign = FailoverRecord(
+            self._wall_clock(), now - detect_ms / 1000, group, epoch, cause, kind, detect_ms, set(), host
+        )
+        sign.seen_at = now
+        if (pod := self._pods.get(group)) is not None and pod.epoch == epoch:
+            sign.server = pod.server
+            for rid in interrupted - self._failover_of.keys():
+                self.track(rid).last_token_at = pod.tokens_since
+        for rid in interrupted:
             self._settle(rid)
-        for reported in self._hangs:
-            record.take_if_own(reported)
-        self._count += 1
-        self._history[self._count] = record
-        self._failover_of.update(dict.fromkeys(record.pending, self._count))
-        self._metrics.failover(group, kind, detect_ms / 1000)
+        record = self._record_of_fault(sign)
+        record.pending |= interrupted
+        self._failover_of.update(dict.fromkeys(interrupted, record))
+        if not record.tally.is_planned:  # a planned move may be given up, or come too late
+            for rid in interrupted:
+                self._interrupt(rid, record)
         if not record.pending:
             self._write(record)
+
+    def _record_of_fault(self, sign: FailoverRecord) -> FailoverRecord:
+        """Add a record to the history, unless its fault has one already. Returns the fault's record."""
+        known = next((each for each in reversed(self._history.values()) if each.is_same_fault(sign)), None)
+        if known is not None:
+            known.absorb(sign)
+            return known
+        for reported in self._hangs:
+            sign.take_if_own(reported)
+        self._count += 1
+        self._history[self._count] = sign
+        self._metrics.failover(sign.group, sign.kind, sign.detect_ms / 1000)
         if len(self._history) > HISTORY:
             _, oldest = self._history.popitem(last=False)
             for rid in oldest.pending:
@@ -200,10 +155,70 @@ class FailoverEvents:
                 self._recomputed.pop(rid, None)
             if oldest.pending:
                 self._write(oldest)
+        return sign
+
+    def track(self, rid: str) -> TrackedResponse:
+        """Follow a request in flight to its end."""
+        if rid not in self._responses:
+            self._responses[rid] = TrackedResponse()
+            if (request := self.requests.get(rid)) is not None:
+                self._responses[rid].name_for_router = self.name_for_router(request)
+        return self._responses[rid]
+
+    def _interrupt(self, rid: str, record: FailoverRecord, has_resumed: bool = False) -> TrackedResponse:
+        response = self.track(rid)
+        is_probe = rid in self.requests and self.requests[rid].is_probe
+        if not is_probe:
+            response.interrupt(record.tally, has_resumed)
+        if response.name_for_router:
+            record.stalls_for_router.setdefault(response.name_for_router, None)
+        return response
+
+    def _count_result(self, response: TrackedResponse) -> None:
+        if (result := response.take_result()) is not None:
+            self._metrics.interrupted(*result)
+
+    def pod_polled(self, pod: ReportingPod) -> None:
+        self._pods[pod.group] = pod
+
+    def tokens_since(self, group: int, epoch: int) -> float:
+        """See `ReportingPod.tokens_since`; 0 if the group has not said."""
+        pod = self._pods.get(group)
+        return pod.tokens_since if pod is not None and pod.epoch == epoch else 0.0
+
+    def pod_fault(self, reporter: ReportingPod, fault: FaultReport) -> FailoverRecord:
+        """Return the record of a fault whose report is new. A lender's fault is listed under the lender."""
+        now = clock.monotonic()
+        pod = next((each for each in self._pods.values() if each.server == fault.lender), reporter)
+        is_direct = not fault.lender and fault.kind in get_args(LossKind)
+        kind = fault.kind if is_direct or fault.kind == "left" else INDIRECT_KIND
+        at = self._wall_clock() - fault.age_s + fault.detect_s
+        cause = fault.cause or f"the pod reports: {fault.kind}"
+        sign = FailoverRecord(
+            at, now - fault.age_s, pod.group, pod.epoch, cause, kind, fault.detect_s * 1e3, set(), pod.host
+        )
+        sign.seen_at = now if fault.is_ongoing else sign.lost_at + fault.detect_s
+        sign.server = fault.lender or reporter.server
+        sign.replica = "" if fault.lender else fault.replica
+        return self._record_of_fault(sign)
+
+    def pod_interrupted(self, record: FailoverRecord, stalls_s: Mapping[TrackedResponse, float | None]) -> None:
+        """A pod has news of a fault's requests. ``stalls_s``: what has changed in `FaultReport.stalls_s`."""
+        for response, stall_s in stalls_s.items():
+            response.interrupt(record.tally, has_resumed=stall_s is not None)
+            if stall_s is not None:
+                record.resumed(stall_s)
+            self._count_result(response)
+        if not record.pending and None not in stalls_s.values():
+            self._write(record)
+
+    def records(self) -> Mapping[int, FailoverRecord]:
+        """By their numbers, the oldest first."""
+        return self._history
 
     def hang_reported(self, group: int, epoch: int, report: HangReport) -> None:
         log_event(logging.WARNING, event="hang_report", group=group, epoch=epoch, summary=report.summary)
-        self._hangs.append(_ReportedHang(clock.monotonic(), group, epoch, report))
+        self._hangs.append(ReportedHang(clock.monotonic(), group, epoch, report))
         for record in self._history.values():
             record.take_if_own(self._hangs[-1])
 
@@ -222,15 +237,16 @@ class FailoverEvents:
         if record is None:
             return
         self._count_abandoned(rid)
+        self._interrupt(rid, record)
         if rid not in self._sent_to:  # a request that is refused or withdrawn is sent again
             record.redirected += 1
             self._metrics.redirect(record.group)
         self._sent_to[rid] = (group, epoch)
         self._sibling_of.pop(rid, None)
-        log_event(
+        self._log_request(
             logging.INFO,
-            event="redirect",
-            rid=rid,
+            "redirect",
+            rid,
             from_group=record.group,
             from_epoch=record.epoch,
             **({"from_host": record.host} if record.host else {}),
@@ -251,7 +267,7 @@ class FailoverEvents:
         if rid in self._sent_to:
             self._sent_to[rid] = (group, epoch)
         self._metrics.queue_move(from_group)
-        log_event(logging.INFO, event="queue_move", rid=rid, from_group=from_group, group=group, epoch=epoch)
+        self._log_request(logging.INFO, "queue_move", rid, from_group=from_group, group=group, epoch=epoch)
 
     def slowdown(self, group: int, epoch: int, factor: float, is_new_verdict: bool) -> None:
         """See `GroupLifecycle.slowdown`. ``is_new_verdict``: the group has become slow, or is slow no longer."""
@@ -261,13 +277,13 @@ class FailoverEvents:
             log_event(level, event="slowdown", group=group, epoch=epoch, factor=round(factor, 1))
 
     def left_slow_group(self, rid: str, *, from_group: int, group: int) -> None:
-        log_event(logging.INFO, event="slow_migration", rid=rid, from_group=from_group, group=group)
+        self._log_request(logging.INFO, "slow_migration", rid, from_group=from_group, group=group)
 
     def approximate(self, rid: str, why: str, first: bool) -> None:
         """A request has resumed, but not exactly. ``first``: its response was exact until now."""
         if first:
             self._metrics.approximate()
-        log_event(logging.WARNING, event="approximate", rid=rid, why=why)
+        self._log_request(logging.WARNING, "approximate", rid, why=why)
 
     def recomputed(self, rid: str, tokens: int) -> None:
         """An attempt has recomputed so many tokens by now. They count even if it ends before `resumed`."""
@@ -279,15 +295,16 @@ class FailoverEvents:
         rid: str,
         recomputed_tokens: int,
         restored_tokens: int,
-        late: float = 0.0,
+        late: float | None = 0.0,
         last_output_at: float | None = None,
     ) -> Redirect | None:
         """A request got a token. Returns its migration if this is the first token after one, and else None.
 
         ``restored_tokens``: how many tokens of its context the group already had KV for, in its shadow store or its
-        cache. ``late``: seconds for which the token was held back. ``last_output_at``: when the client of a stream got
-        its previous output. The stall counts from then, because a group may be silent long before its failure shows.
-        For a client that has no output yet, it counts from the failure.
+        cache. ``late``: seconds for which the token was held back; None if that is unknown, and so is the stall.
+        ``last_output_at``: when the client of a stream got its previous output. The stall counts from then, or from a
+        later token that a parser held back, because a group may be silent long before its failure shows. For a client
+        that has no output yet, it counts from the failure.
         """
         record = self._record(rid)
         if record is None:
@@ -295,10 +312,14 @@ class FailoverEvents:
         self._recomputed.pop(rid, None)
         record.recomputed_tokens += recomputed_tokens
         record.restored_tokens += restored_tokens
-        stalled_at = record.lost_at if last_output_at is None else last_output_at
-        stall_s = max(0.0, clock.monotonic() - stalled_at - late)
-        record.resumed(stall_s)
-        self._metrics.resumed(stall_s, recomputed_tokens, restored_tokens)
+        response = self._interrupt(rid, record, has_resumed=True)
+        stalled_at = record.lost_at if last_output_at is None else max(last_output_at, response.last_token_at)
+        stall_s = max(0.0, clock.monotonic() - stalled_at - (late or 0.0))
+        if late is not None:
+            record.resumed(stall_s)
+        if name := response.name_for_router:  # the requests of a batch have the same
+            record.stalls_for_router[name] = max(stall_s, record.stalls_for_router[name] or 0.0)
+        self._metrics.resumed(None if late is None else stall_s, recomputed_tokens, restored_tokens)
         if rid in self._sibling_of:
             record.borrowed[self._sibling_of[rid]] += 1
         sent_to = self._sent_to.get(rid)
@@ -336,17 +357,29 @@ class FailoverEvents:
         """The request ends with an error of ours. ``reason`` must not contain text of the request."""
         self._released(rid)
         self._metrics.refused(kind)
-        log_event(logging.WARNING, event="refused", rid=rid, kind=kind, reason=reason)
+        self._log_request(logging.WARNING, "refused", rid, kind=kind, reason=reason)
         record = self._record(rid)
         if record is not None:
             record.refused.append(rid)
-            self._settle(rid)
+        self.gone(rid, "lost")
 
-    def gone(self, rid: str, is_aborted: bool = False) -> None:
-        """A request has ended. Call this for every request. ``is_aborted``: its client has left, or has aborted it."""
+    def failed(self, rid: str) -> None:
+        """The client gets an error of the request's group."""
+        if (response := self._responses.get(rid)) is not None:
+            response.ending = "lost"
+
+    def stays(self, rid: str) -> None:
+        """The request's planned move was given up."""
+        self._settle(rid)
+
+    def gone(self, rid: str, ending: ResponseOutcome = "saved") -> None:
+        """A request has ended. Call this for every request. ``ending``: see `TrackedResponse.ending`."""
         self._released(rid)
-        if is_aborted and (record := self._record(rid)) is not None:
-            record.aborted += 1
+        if ending != "saved" and (record := self._record(rid)) is not None:
+            self._interrupt(rid, record)
+        if (response := self._responses.pop(rid, None)) is not None:
+            response.end(ending, clock.monotonic())
+            self._count_result(response)
         self._settle(rid)
 
     def history(self) -> list[dict[str, Any]]:
@@ -363,9 +396,13 @@ class FailoverEvents:
         self._failover_of.clear()
         self._sent_to.clear()
 
-    def _record(self, rid: str) -> _Failover | None:
-        number = self._failover_of.get(rid)
-        return None if number is None else self._history[number]
+    def _record(self, rid: str) -> FailoverRecord | None:
+        return self._failover_of.get(rid)
+
+    def _log_request(self, level: int, event: str, rid: str, **values: Any) -> None:
+        if (request := self.requests.get(rid)) is not None and request.adapter is not None:
+            values["adapter"] = self.adapter_name(request.adapter)[:RID_CHARS]
+        log_event(level, event=event, rid=rid, **values)
 
     def _count_abandoned(self, rid: str) -> None:
         """The request's attempt has ended without `resumed`."""
@@ -376,11 +413,11 @@ class FailoverEvents:
     def _settle(self, rid: str) -> None:
         self._count_abandoned(rid)
         self._sibling_of.pop(rid, None)
-        number = self._failover_of.pop(rid, None)
-        if number is None:
+        record = self._failover_of.pop(rid, None)
+        if record is None:
             return
         self._sent_to.pop(rid, None)
-        record = self._history[number]
+        record.seen_at = clock.monotonic()
         record.pending.discard(rid)
         if not record.pending:
             self._write(record)
@@ -391,11 +428,12 @@ class FailoverEvents:
             self._metrics.hold(clock.monotonic() - since)
             self._metrics.held(len(self._held_since))
 
-    def _write(self, record: _Failover) -> None:
+    def _write(self, record: FailoverRecord) -> None:
         record.settled()
         log_event(
             logging.WARNING,
             event="failover",
+            **({"at": record.time} if record.server else {}),
             **record.counts(),
             refused=[_logged(rid) for rid in record.refused[:REFUSED_LISTED]],
             refused_count=len(record.refused),

@@ -24,9 +24,11 @@ from typing import Any, Literal, get_args
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import FailureKind
 from sglang_kevlar.core.group_messages import GroupFormed, LossKind
-from sglang_kevlar.core.interfaces import DiscardOutcome
+from sglang_kevlar.core.interfaces import DiscardOutcome, ResponseOutcome
 from sglang_kevlar.core.waiting import WaitReason
+from sglang_kevlar.observability.failover_record import PLANNED_KINDS
 from sglang_kevlar.observability.hosts import KnownHosts
+from sglang_kevlar.observability.interruptions import InterruptionCause
 
 #: Gauges that are 1 for each set of labels to which a condition applies: their help text and their labels.
 CONDITIONS = {
@@ -41,8 +43,6 @@ CONDITIONS = {
 
 #: Gauges whose series are shown only while they are not 0, because every rollout brings new labels.
 _SHOWN_UNLESS_ZERO = ("sglang_kevlar_sibling_requests", "sglang_kevlar_group_host")
-#: the losses that say nothing about a host
-_PLANNED_LOSSES = ("operator", "left")
 
 #: files of gauges that only count while their process lives; SGLang uses the modes livesum and mostrecent
 _LIVE_GAUGE = re.compile(r"gauge_(?:live[a-z]*|mostrecent)_(\d+)\.db")
@@ -121,8 +121,11 @@ class NoMetrics:
     def queue_move(self, group: int) -> None:
         """A request that was queued on ``group`` was moved to a group with capacity."""
 
-    def resumed(self, stall_s: float, recomputed_tokens: int, restored_tokens: int) -> None:
-        """A migrated request has its next token, after a stall of ``stall_s`` seconds."""
+    def resumed(self, stall_s: float | None, recomputed_tokens: int, restored_tokens: int) -> None:
+        """A migrated request has its next token, after a stall of ``stall_s`` seconds, if that is known."""
+
+    def interrupted(self, cause: InterruptionCause, outcome: ResponseOutcome) -> None:
+        """A response that was interrupted has ended. Only the layer that has its client calls this."""
 
     def recomputed(self, tokens: int) -> None:
         """A migrated request has recomputed tokens in an attempt that gave it no token."""
@@ -234,6 +237,11 @@ class PrometheusMetrics(NoMetrics):
         )
         self._hosts = KnownHosts()
         self._redirects = counter("redirects_total", "Requests migrated from a failed worker group.", ("group",))
+        self._interrupted = counter(
+            "interrupted_responses_total",
+            "Responses that a failure or a planned move has interrupted, each counted once in a fleet when it ends.",
+            ("cause", "outcome"),
+        )
         self._queue_moves = counter(
             "queue_moves_total", "Requests moved from the queue of a full worker group.", ("group",)
         )
@@ -320,6 +328,8 @@ class PrometheusMetrics(NoMetrics):
         self.waiting({})
         for kind in get_args(FailureKind):
             self._refused.labels(kind)
+        for labels in product(get_args(InterruptionCause), ("saved", "lost", "aborted")):
+            self._interrupted.labels(*labels)
         for result in get_args(DiscardOutcome):
             self._discards.labels(result)
         for labels in product(get_args(AuditKind), get_args(AuditResult)):
@@ -379,7 +389,7 @@ class PrometheusMetrics(NoMetrics):
     def failover(self, group: int, cause: str, detection_s: float) -> None:
         self._failovers.labels(group, cause).inc()
         self._detection.observe(detection_s)
-        if cause not in _PLANNED_LOSSES and group in self._hosts.of_group:
+        if cause not in PLANNED_KINDS and group in self._hosts.of_group:
             self._host_failures.labels(*self._hosts.of_group[group]).inc()
 
     def hosts(self, groups: Iterable[Mapping[str, Any]]) -> None:
@@ -395,8 +405,12 @@ class PrometheusMetrics(NoMetrics):
     def queue_move(self, group: int) -> None:
         self._queue_moves.labels(group).inc()
 
-    def resumed(self, stall_s: float, recomputed_tokens: int, restored_tokens: int) -> None:
-        self._stall.observe(stall_s)
+    def interrupted(self, cause: InterruptionCause, outcome: ResponseOutcome) -> None:
+        self._interrupted.labels(cause, outcome).inc()
+
+    def resumed(self, stall_s: float | None, recomputed_tokens: int, restored_tokens: int) -> None:
+        if stall_s is not None:
+            self._stall.observe(stall_s)
         self._recomputed.inc(recomputed_tokens)
         self._restored.inc(restored_tokens)
 

@@ -20,6 +20,8 @@ class StallReports(RequestHooks):
     async def poll(self) -> None:
         now = clock.monotonic()
         for stall in self.detector.over(now):
+            if (pod := stall.lifecycle.sibling) is not None and pod.faults:
+                continue  # the failovers have it
             load = self._router.groups.get(stall.lifecycle.group)
             self.record.add(stall, now, 0 if load is None else load.requests)
 

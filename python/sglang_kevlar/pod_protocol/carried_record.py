@@ -40,9 +40,12 @@ LINE_START = b"k:"
 VOID_LINE = LINE_START + b"\n"
 #: The only keep-alive of such a stream, so that all other bytes are events. To the router it is a line as any other.
 KEEP_ALIVE_LINE = LINE_START + b"-\n"
-#: Begins the one line that the router reads, and does not keep. Two numbers follow, with a space between them: the
+#: Begins a line that the router reads, and does not keep. Two numbers follow, with a space between them: the
 #: tokens that the server has recomputed to resume the stream, and those whose KV it had.
 COUNTS_LINE_START = LINE_START + b"="
+#: Such a line too, which older routers skip. A number follows: for how many ms a parser has held back the output of
+#: the first token after a resume.
+HELD_BACK_LINE_START = COUNTS_LINE_START + b"held "
 #: A server sends `VOID_LINE` before a record grows larger. The record does not count against a limit on the body.
 MAX_RECORD_BYTES = 64 << 20
 

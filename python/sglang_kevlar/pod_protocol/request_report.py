@@ -14,6 +14,8 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
+from sglang_kevlar.pod_protocol.fault_report import FaultReport
+
 #: The attempt's secret, and after it those of the words below that apply. The router forwards no client's header of
 #: this name.
 ATTEMPT_HEADER = b"x-kevlar-attempt"
@@ -65,7 +67,9 @@ class RequestReport(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class FrontendRequests(NamedTuple):
-    """One frontend's part of `SiblingReport.requests` and `SiblingReport.offered`."""
+    """One frontend's part of the `SiblingReport`."""
 
     reports: dict[str, RequestReport]
     offered: list[str]
+    faults: tuple[FaultReport, ...] = ()
+    longest_pause_s: float | None = None

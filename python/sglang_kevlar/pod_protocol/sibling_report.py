@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from sglang_kevlar.pod_protocol.fault_report import FaultReport, Seconds
 from sglang_kevlar.pod_protocol.request_report import RequestReport
 
 #: A request with this header asks for the report.
@@ -43,3 +44,8 @@ class SiblingReport(msgspec.Struct, frozen=True):
     #: By the same names: the requests that wait here, and would lose no work on another server. None if the server
     #: is too old to say.
     offered: list[str] | None = None
+    #: None if the server is too old to say
+    faults: list[FaultReport] | None = None
+    #: The longest time for which any of its streams has now had no token; None without streams. A router cannot tell
+    #: that from their events, because a parser may hold tokens back.
+    longest_pause_s: Seconds | None = None

@@ -121,6 +121,10 @@ class AdapterRegistry(LoRARegistry):  # type: ignore[misc]
         #: number of calls that are acquiring adapters, whose ids are not known yet
         self._acquiring = 0
 
+    def name_of(self, lora_id: str) -> str:
+        """Return the name of an adapter, or its id if it is not loaded."""
+        return next((name for name, each in self.get_all_adapters().items() if each.lora_id == lora_id), lora_id)
+
     async def acquire(self, lora_name: Any) -> Any:
         self._acquiring += 1
         try:

@@ -19,6 +19,7 @@ from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.journal import Attempt, Entry
 from sglang_kevlar.core.prefix_index import block_hashes
 from sglang_kevlar.core.request_fields import Effect
+from sglang_kevlar.pod_protocol.outage import ROUTER_HEADER
 from sglang_kevlar.server import media
 from sglang_kevlar.server.fast_path import FastPathWriter
 from sglang_kevlar.server.outcome import RequestOutcome
@@ -111,6 +112,11 @@ class SglangRequest(InFlight):
     @property
     def adapter(self) -> str | None:
         return self.message.lora_id
+
+    @property
+    def is_from_router(self) -> bool:
+        outcome = self.outcome
+        return isinstance(outcome, RequestOutcome) and any(name == ROUTER_HEADER for name, _ in outcome.headers)
 
     @property
     def fingerprint(self) -> frozenset[Hashable]:

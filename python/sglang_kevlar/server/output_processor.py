@@ -218,6 +218,11 @@ class OutputProcessor:
             request.writer = FastPathWriter(self._journal, request, stream, self.latency, self._clients.count_tokens)
         if batch.finished_reasons[i] is not None:
             request.ended = True
+            self._note_error(request.entry.rid, batch.finished_reasons[i])
+
+    def _note_error(self, rid: str, reason: Any) -> None:
+        if reason and reason.get("status_code"):
+            self._events.failed(rid)
 
     def _journal_row(self, request: SglangRequest, batch: BatchOutput, i: int, now: float) -> None:
         """Raises TextMismatchError, see `SglangRequest.new_text`."""
@@ -272,6 +277,7 @@ class OutputProcessor:
             if reason and "message" in reason:
                 reason["message"] = str(reason["message"]).replace(abort.rid, entry.rid)
             abort.rid = entry.rid
+            self._note_error(entry.rid, reason)
             self._clients.finish_aborted(abort)
             self._dispatcher.close(entry)
 

@@ -166,6 +166,7 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
         registry = self.duties.adapter_registry or AdapterRegistry
         on_unused = None if self.others is None else partial(self.others.too, "forget_adapter")
         self.lora_registry = registry(get_lora().lora_paths, self.calls, _current_call.get, on_unused)
+        self.failover.events.adapter_name = self.lora_registry.name_of
         if contract.holds_or_warn("endpoint-threads"):
             from sglang_kevlar.server import endpoint_threads
 

@@ -1,8 +1,9 @@
-"""A server's side of the `SiblingReport`: which holder and requests it names."""
+"""A server's side of the `SiblingReport`: which holder, requests and faults it names."""
 
 from __future__ import annotations
 
 import hashlib
+import secrets
 from collections import defaultdict
 from collections.abc import Callable
 from itertools import islice
@@ -13,7 +14,10 @@ from sglang_kevlar.core.failover import Failover
 from sglang_kevlar.core.fleet import stays_as_suspect
 from sglang_kevlar.core.in_flight import Call, InFlight
 from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.observability.failover_record import FailoverRecord
+from sglang_kevlar.pod_protocol.fault_report import MAX_CAUSE_CHARS, MAX_FAULTS, REPEAT_S, FaultReport
 from sglang_kevlar.pod_protocol.request_report import RequestReport, RouterAttempt
+from sglang_kevlar.server.failover import SglangFailover
 from sglang_kevlar.server.outcome import RequestOutcome
 from sglang_kevlar.siblings.source import SiblingGroups
 
@@ -91,6 +95,77 @@ def _merged(one: RequestReport, other: RequestReport) -> RequestReport:
         is_quarantined=one.is_quarantined or other.is_quarantined,
         lent_tokens=sum(lent) if lent else None,
     )
+
+
+def longest_pause_s(failover: SglangFailover) -> float | None:
+    """`SiblingReport.longest_pause_s`."""
+    streams = (each for each in failover.dispatcher.in_flight.values() if each.is_streamed and each.entry.delivered)
+    oldest = min((each.waits_since for each in streams if not each.is_lent), default=None)
+    return None if oldest is None else max(0.0, clock.monotonic() - oldest)
+
+
+class ReportedFaults(RequestHooks):
+    """Builds `SiblingReport.faults` from this frontend's failovers."""
+
+    def __init__(self, failover: SglangFailover, source: SiblingGroups, shows_causes: bool) -> None:
+        self._failover = failover
+        self._source = source
+        self._shows_causes = shows_causes
+        self._id_prefix = secrets.token_hex(4)
+        #: by group: the `SiblingReport.server` of the sibling that has last got a request there
+        self._lenders: dict[int, str] = {}
+        failover.events.name_for_router = _name_for_router
+
+    def on_dispatch(self, request: InFlight, message: Any) -> None:
+        sibling = self._source.table.groups.get(request.attempt.group)
+        if sibling is not None and sibling.replica is not None:
+            self._lenders[sibling.id] = sibling.replica.server
+
+    def reports(self) -> tuple[FaultReport, ...]:
+        now, reports = clock.monotonic(), []
+        records = self._failover.events.records()
+        latest = {record.group: record for record in records.values()}
+        for number, record in records.items():
+            is_recent = now - record.seen_at < REPEAT_S
+            is_ongoing = bool(record.pending) or (is_recent and record is latest[record.group] and self._lasts(record))
+            if is_ongoing:
+                record.seen_at = now
+                self._name_stalled_requests(record)
+            if is_ongoing or is_recent:
+                reports.append(self._report(number, record, is_ongoing, now))
+        return tuple(reports[-MAX_FAULTS:])
+
+    def _lasts(self, record: FailoverRecord) -> bool:
+        """Whether the own replica of this record is still down or stalled."""
+        if record.tally.is_planned or record.group in self._source.table.groups:
+            return False
+        channel = self._failover.groups.channels.get(record.group)
+        return channel is None or not channel.lifecycle.is_up_to_date or channel.lifecycle.is_stalled
+
+    def _name_stalled_requests(self, record: FailoverRecord) -> None:
+        """Those that no sibling has a place for stay on a stalled replica, and so are in no failover here."""
+        if record.kind == "hang":
+            stalled = self._failover.dispatcher.requests_on(record.group, record.epoch)
+            for name in filter(None, map(_name_for_router, stalled)):
+                record.stalls_for_router.setdefault(name, None)
+
+    def _report(self, number: int, record: FailoverRecord, is_ongoing: bool, now: float) -> FaultReport:
+        return FaultReport(
+            id=f"{self._id_prefix}.{number}",
+            replica=f"{record.group}.{record.epoch}",
+            kind=record.kind,
+            cause=record.cause[:MAX_CAUSE_CHARS] if self._shows_causes else "",
+            age_s=max(0.0, now - record.lost_at),
+            detect_s=max(0.0, record.detect_ms / 1000),
+            is_ongoing=is_ongoing,
+            lender=self._lenders.get(record.group, ""),
+            stalls_s=dict(record.stalls_for_router),
+        )
+
+
+def _name_for_router(request: InFlight) -> str:
+    attempt = _attempt_of(request)
+    return "" if attempt is None else attempt.name
 
 
 class ReportedHolder(RequestHooks):

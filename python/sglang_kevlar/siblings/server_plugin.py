@@ -48,9 +48,11 @@ from sglang_kevlar.siblings.protection import Protection, SettledLines, describe
 from sglang_kevlar.siblings.protocol import DiscardKv, KeyKind
 from sglang_kevlar.siblings.route import LendingRoute, Links
 from sglang_kevlar.siblings.router_report import (
+    ReportedFaults,
     ReportedHolder,
     has_failed_elsewhere,
     has_healthy_replica,
+    longest_pause_s,
     offered_requests,
     request_reports,
     server_id,
@@ -127,8 +129,9 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             failover, source, self._why_not_borrow, self._kv.holder_for, self._on_approximate, has_failed_elsewhere
         )
         self._holder = ReportedHolder(failover, source)
+        self._faults = ReportedFaults(failover, source, shows_causes=not self._plan.kevlar.admin_port)
         outputs = LentOutputs(failover, self._lender)
-        failover.hooks += [self._borrower, self._lender, outputs, self._kv, self._holder, self]
+        failover.hooks += [self._borrower, self._lender, outputs, self._kv, self._holder, self._faults, self]
         failover.discards.pass_on = frontend.manager.discard_replicated_kv
         lease_s = self._plan.kevlar.lease
         self._links = Links(self._lender, self._own, lease_s, source.neighbours, self._discard_kv)
@@ -304,7 +307,8 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
     def requests_for_router(self) -> FrontendRequests:
         self._handover.on_router_poll()
         reports = request_reports(self._failover, self._borrower.report_on)
-        return FrontendRequests(reports, offered_requests(self._failover, self._borrower.has_lender()))
+        offered = offered_requests(self._failover, self._borrower.has_lender())
+        return FrontendRequests(reports, offered, self._faults.reports(), longest_pause_s(self._failover))
 
     async def _requests_of_other_frontends(self) -> list[FrontendRequests]:
         if (others := self._frontend.manager.others) is not None:
@@ -327,6 +331,8 @@ class SiblingsPlugin(ServerPlugin, RequestHooks):
             protection="" if self._plan.kevlar.admin_port else self._protection(),
             requests={name: report for part in parts for name, report in part.reports.items()},
             offered=[name for part in parts for name in part.offered],
+            faults=[fault for part in parts for fault in part.faults],
+            longest_pause_s=max((part.longest_pause_s for part in parts if part.longest_pause_s), default=None),
         )
 
     def status(self) -> dict[str, Any]:

@@ -46,7 +46,7 @@ class FakeGroups:
         rids = ["a", "b", "c"]
         epoch = self.epochs[0]
         self.events.failover(group=0, epoch=epoch, cause=self.cause, kind="exit", detect_ms=0.4, rids=[*rids, "d"])
-        self.events.gone("d", is_aborted=True)
+        self.events.gone("d", "aborted")
         for rid in rids:
             self.events.redirected(rid, group=1, epoch=self.epochs[1], delivered_tokens=30)
             self.events.resumed(rid, 14, 500)

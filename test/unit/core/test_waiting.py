@@ -30,7 +30,7 @@ def test_a_suspect_that_waits_beside_a_serving_replica_is_reported_with_its_reas
 
     with caplog.at_level(logging.INFO):
         play(script)
-    assert "Verdict on worker group 0 (epoch 2): open. Evidence: cause; a rank failed; suspected" in caplog.text
+    assert "Verdict on worker group 0 (epoch 2): open. Evidence: cause; suspected" in caplog.text
 
 
 def test_a_held_request_is_exempt_from_the_schedulers_queue_limit_and_a_later_one_is_not() -> None:

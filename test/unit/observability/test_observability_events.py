@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.recovery import Recovery
-from sglang_kevlar.observability.events import HANG_TEXTS_SHOWN, HISTORY, FailoverEvents, Redirect
+from sglang_kevlar.observability.events import HANG_TEXTS_SHOWN, HISTORY, FailoverEvents, Redirect, ReportingPod
 from sglang_kevlar.observability.metrics import NoMetrics
 
 
@@ -76,9 +77,47 @@ def test_a_failover_and_its_redirects_name_the_node(world: World, lines: Any) ->
     assert [line["host"] for line in lines("failover")] == ["node-7"]
 
 
+def test_the_events_of_a_request_name_its_adapter(world: World, lines: Any) -> None:
+    adapters = {"a": "id-7", "base": None}
+    world.events.requests = {rid: SimpleNamespace(adapter=each, is_probe=False) for rid, each in adapters.items()}
+    world.events.adapter_name = {"id-7": "sql"}.__getitem__
+    world.lose(*adapters)
+    for rid in adapters:
+        world.events.redirected(rid, group=1, epoch=1, delivered_tokens=3)
+        world.events.moved(rid, from_group=1, group=2, epoch=1)
+        world.events.left_slow_group(rid, from_group=2, group=1)
+        world.events.approximate(rid, "why", first=True)
+        world.events.refused(rid, "no_group", "why")
+    for event in ("redirect", "queue_move", "slow_migration", "approximate", "refused"):
+        assert [line.get("adapter") for line in lines(event)] == ["sql", None]
+
+
+def test_a_stall_counts_from_the_last_token_that_a_pod_has_reported(world: World) -> None:
+    """A parser has sent no event of either stream for 50 s. The second is lost again before it has resumed."""
+    world.events.pod_polled(ReportingPod("first", 0, 3, "", tokens_since=world.now - 1))
+    world.events.pod_polled(ReportingPod("second", 1, 1, "", tokens_since=world.now + 1))
+    world.lose("a", "b")
+    world.now += 1
+    world.events.resumed("a", 0, 0, last_output_at=50.0)
+    world.lose("b", group=1, epoch=1)
+    world.now += 1
+    world.events.resumed("b", 0, 0, last_output_at=50.0)
+    assert [row["stall_ms"]["max"] for row in world.events.history()] == [2000, 3000]
+
+
+def test_a_planned_move_that_does_not_happen_saves_nothing(world: World) -> None:
+    rids = ["moves", "stays", "ends first"]
+    world.events.failover(group=0, epoch=1, cause="drained", kind="operator", detect_ms=0.0, rids=rids)
+    world.events.redirected("moves", group=1, epoch=1, delivered_tokens=3)
+    world.events.stays("stays")
+    for rid in rids:
+        world.events.gone(rid)
+    assert world.events.history()[0]["saved"] == 1
+
+
 def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -> None:
     world.lose("a", "b", "c", "d", "left")
-    world.events.gone("left", is_aborted=True)
+    world.events.gone("left", "aborted")
     world.events.redirected("a", group=1, epoch=7, delivered_tokens=12)
     world.events.redirected("b", group=1, epoch=7, delivered_tokens=0)
     world.events.held("c")
@@ -87,7 +126,7 @@ def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -
     world.now += 0.03
     world.events.resumed("a", 500, 0)
     world.events.resumed("b", 30, 470)
-    world.events.gone("b", is_aborted=True)  # after the outage
+    world.events.gone("b", "aborted")  # after the outage
     assert not lines("failover")
     world.events.refused("c", "no_group", "no worker group within 60 s")
     assert lines("failover") == [
@@ -103,6 +142,8 @@ def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -
             "restored_tokens": 470,
             "stall_ms": {"p50": 50.0, "max": 50.0},
             "held": 1,
+            "saved": 3,
+            "lost": 1,
             "aborted": 1,
             "refused": ["c"],
             "refused_count": 1,
@@ -121,6 +162,8 @@ def test_one_line_per_failover_with_its_final_counts(world: World, lines: Any) -
             "recomputed_tokens": 530,
             "restored_tokens": 470,
             "held": 1,
+            "saved": 3,
+            "lost": 1,
             "aborted": 1,
             "refused": 1,
             "pending": 0,

@@ -85,7 +85,7 @@ class Migration:
 
 
 def counts(failover: dict[str, Any]) -> tuple[int, int]:
-    assert failover["stall_ms"] is not None and not failover.get("pending")
+    assert failover["saved"] == 1 and not failover.get("pending")
     return failover["restored_tokens"], failover["recomputed_tokens"]
 
 
@@ -180,6 +180,7 @@ async def test_request_that_is_not_streamed_reports_counts(path):
     async with worker(crash) as a, worker(respond_with(200, body)) as b, router(a, b, policy="round_robin") as ours:
         response = await ours.ask(path, request)
         assert await status_counts(ours) == (64, 36)
+        assert ours.core.kevlar_status()["failovers"][0]["stall_ms"] is None, "its whole generation is no stall"
         assert response.headers["content-length"] == str(len(response.body))
         if path == "/generate":
             assert response.json()["meta_info"]["kevlar"] == {"redirects": 1, "recomputed_tokens": 36}

@@ -93,6 +93,8 @@ class Pod:
     #: the value of its `RESUME` header then
     refusal_cause: bytes = carried_record.REFUSED
     voids_at: int | None = None
+    #: for how long its parser holds back the first token after a resume
+    held_back_ms: int = 0
     #: how it writes the chunks: alone, joined with the next, or cut, as a busy router or a proxy gets them
     seed: int = 0
 
@@ -115,6 +117,8 @@ class Pod:
             data = (VOID_LINE if position == self.voids_at else b"k:[%d]\n" % position) + self.events[position]
             if start and position == start:
                 data = COUNTS_LINE_START + b"3 97\n" + data
+                if self.held_back_ms:
+                    data = b"%b%d\n%b" % (carried_record.HELD_BACK_LINE_START, self.held_back_ms, data)
             elif chance.random() < 0.1:
                 pending += chunk(KEEP_ALIVE_LINE) + chunk(b": from a proxy\n\n") * is_sse
             pending += chunk(data[:3]) + chunk(data[3:]) if chance.random() < 0.1 else chunk(data)
@@ -259,6 +263,14 @@ async def test_a_client_can_neither_ask_for_a_record_nor_supply_one():
 async def test_a_record_that_some_worker_cannot_use_is_no_protection(pods):
     async with fleet(*pods) as (ours, _):
         assert (await ours.ask(CHAT, GRAMMAR)).headers[UNPROTECTED] == "replay"
+
+
+@pytest.mark.parametrize("held_back_ms", [0, 3_600_000])
+async def test_the_time_for_which_a_parser_holds_tokens_back_is_no_stall(held_back_ms):
+    async with fleet(Pod(EVENTS[CHAT], 20), Pod(EVENTS[CHAT], held_back_ms=held_back_ms)) as (ours, _):
+        assert (await ours.ask(CHAT, GRAMMAR)).body == b"".join(EVENTS[CHAT])
+        (failover,) = await failovers(ours)
+        assert (failover["stall_ms"]["max"] == 0) == bool(held_back_ms)
 
 
 async def test_held_tool_calls_survive_the_loss_of_their_pod():

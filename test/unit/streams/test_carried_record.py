@@ -27,6 +27,7 @@ from sglang_kevlar.http_common.client_connection import ClientConnection
 from sglang_kevlar.http_common.keep_alive import filler_for
 from sglang_kevlar.pod_protocol.carried_record import (
     COUNTS_LINE_START,
+    HELD_BACK_LINE_START,
     KEEP_ALIVE_LINE,
     MAX_RECORD_BYTES,
     OTHER_MEDIA,
@@ -335,6 +336,14 @@ def counted_refusals(pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch) -> list[
     kinds: list[str] = []
     monkeypatch.setattr(pod.manager.metrics, "refused", kinds.append)
     return kinds
+
+
+@pytest.mark.parametrize(("threshold_s", "lines_sent"), [(-1, 1), (3600, 0)])
+def test_resumed_stream_says_once_how_long_its_first_token_was_held_back(
+    pod: ScriptedPod, monkeypatch: pytest.MonkeyPatch, threshold_s: float, lines_sent: int
+) -> None:
+    monkeypatch.setattr(carried, "MIN_HELD_BACK_S", threshold_s)
+    assert cut_of(pod).continued(pod.url).data.count(HELD_BACK_LINE_START) == lines_sent
 
 
 def test_refused_record_counts_as_no_failed_request_because_the_router_resumes_it(

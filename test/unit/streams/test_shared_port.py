@@ -138,6 +138,7 @@ def _status(running: int, state: str = "ready", **changes: Any) -> dict[str, Any
 
 def _failover(at: str, cause: str = "exited", redirected: int = 1, stall: float | None = None, **changes: Any) -> Any:
     counts = dict.fromkeys(("recomputed_tokens", "restored_tokens", "held", "refused", "aborted", "pending"), 0)
+    counts |= {"saved": redirected, "lost": 0}
     stalls = None if stall is None else {"p50": stall, "max": stall}
     record = {"at": at, "group": 0, "epoch": 1, "cause": cause, "kind": "exit", "redirected": redirected}
     return {**record, "stall_ms": stalls, **counts, **changes}

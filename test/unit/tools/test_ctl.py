@@ -167,7 +167,7 @@ def test_status_and_failovers_print_tables_and_json(fake: Fake) -> None:
     failovers = tables.format_failovers(fake.status()["failovers"])
     assert "rank0 exited" in failovers and "12.3 ms" in failovers and "50.0 ms" in failovers
     head, row = tables.format_failovers([{"refused": 5, "aborted": 7}]).splitlines()
-    assert (row[head.index("ERRORS")], row[head.index("ABORTED")]) == ("5", "7")
+    assert (row[head.index("LOST")], row[head.index("ABORTED")]) == ("5", "7")
     assert tables.format_failovers([]) == "none"
 
 

@@ -125,7 +125,8 @@ export function drawTables(server, choose) {
     ["stall max", text((f) => ms(f.stall_ms?.max)), "number"],
     ["tokens reused", text((f) => count(f.restored_tokens)), "number"],
     ["tokens recomputed", text((f) => count(f.recomputed_tokens)), "number"],
-    ["errors", text((f) => count(f.refused)), "number"],
+    ["saved", text((f) => count(f.saved)), "number"],
+    ["lost", text((f) => count(f.lost)), "number"],
     ["aborted", text((f) => count(f.aborted)), "number"],
     ["recovery", text((f) => back(server, f)), "number"],
   ];

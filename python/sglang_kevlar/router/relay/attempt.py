@@ -42,7 +42,7 @@ from sglang_kevlar.router.relay.resume.stream import (
 )
 from sglang_kevlar.router.relay.resume.transcript import TranscriptLostError
 from sglang_kevlar.router.relay.worker_client import RecordExchange, WorkerClient, runs_model
-from sglang_kevlar.router.relay.worker_events import ERROR_EVENT, FaultGate, fault_in_body
+from sglang_kevlar.router.relay.worker_events import ERROR_EVENT, ERROR_EVENTS, FaultGate, fault_in_body
 from sglang_kevlar.router.shared.media import UNCHECKED_MEDIA
 from sglang_kevlar.router.workers import faults
 from sglang_kevlar.router.workers.faults import FaultError, ResendError
@@ -520,10 +520,12 @@ class RelayAttempt(ChannelTask):
             self._mark_if_truncated(events)
         if entry.marks and not self._is_large_body:
             events = response_marks.in_events(events, entry.marks)
+        if events.startswith(ERROR_EVENTS):
+            self._context.events.failed(entry.rid)
         self._response.write(events, now)
         since = request.waits_since
         if entry.had_token and not entry.is_progress_presumed:
-            if now - since > STALL_MIN_S:
+            if now - since > STALL_MIN_S and not self._has_generated_after(since):
                 self._context.stalls.on_output(self._channel.lifecycle, entry.rid, since, now, 1, False)
         elif request.stream is None or request.stream.has_tokens:
             self._note_progress()
@@ -533,6 +535,11 @@ class RelayAttempt(ChannelTask):
             self._context.latency.tokens(now, now - since, 1, not request.events)
         request.waits_since = now
         request.events += 1
+
+    def _has_generated_after(self, last_event_at: float) -> bool:
+        """Whether the worker has reported later tokens, which its parser has held back."""
+        tokens_since = self._context.events.tokens_since(self._attempt.group, self._attempt.epoch)
+        return tokens_since > last_event_at + STALL_MIN_S / 2
 
     def _mark_if_truncated(self, output: bytes) -> None:
         if (why := self._why_truncated()) and response_marks.ends_by_length(output):
@@ -554,11 +561,23 @@ class RelayAttempt(ChannelTask):
         self._context.failover.journal.mark_progress(self._entry)
         self._note_served(has_ended=False)
         if self._worker.migration is not None:
-            self._worker.migration.on_resumed(self._request.waits_since if self._request.events else None)
+            last_output_at = self._request.waits_since if self._request.events else None
+            self._worker.migration.on_resumed(last_output_at, self._take_held_back_s())
             self._context.failover.dispatcher.pump()  # suspects wait until the migrated streams have resumed
+
+    def _take_held_back_s(self) -> float | None:
+        """For how long the worker has kept its first token from the router; None if that is unknown."""
+        if not self._request.job.http.is_streamed:
+            return None
+        if (record := self._request.record) is None:
+            return 0.0
+        held_back_s, record.held_back_s = record.held_back_s, 0.0
+        return held_back_s
 
     def _finish(self) -> None:
         if self._is_current():
+            if self._is_refusal:
+                self._context.events.failed(self._entry.rid)
             self._response.finish()
             self._note_served(has_ended=True)
             self._context.failover.dispatcher.close(self._entry)

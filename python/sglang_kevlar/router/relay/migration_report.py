@@ -50,6 +50,8 @@ class MigrationReport:
         #: when the client got its next token; None until then
         self._resumed_at: float | None = None
         self._last_output_at: float | None = None
+        #: False for a response that is not streamed, whose stall the router cannot tell from its generation
+        self._shows_tokens = True
         self._is_closed = False
 
     def reader(self, path: str, body: Mapping[str, Any]) -> Callable[[bytes], None]:
@@ -106,10 +108,12 @@ class MigrationReport:
             response_marks.in_meta_info(choice["meta_info"], counts)
         return msgspec.json.encode(response)
 
-    def on_resumed(self, last_output_at: float | None = None) -> None:
-        """The client has its next token. ``last_output_at``: see `FailoverEvents.resumed`."""
+    def on_resumed(self, last_output_at: float | None = None, held_back_s: float | None = 0.0) -> None:
+        """The client has its next token. See ``last_output_at`` and ``late`` of `FailoverEvents.resumed`."""
         if self._resumed_at is None:
-            self._resumed_at, self._last_output_at = clock.monotonic(), last_output_at
+            self._resumed_at = clock.monotonic() - (held_back_s or 0.0)
+            self._last_output_at = last_output_at
+            self._shows_tokens = held_back_s is not None
         self._close_if_complete()
 
     @property
@@ -127,7 +131,8 @@ class MigrationReport:
     def close(self) -> None:
         """Report what is known by now."""
         if self._is_open and self._resumed_at is not None:
-            reused, late_s = self._usage.cached or 0, clock.monotonic() - self._resumed_at
+            reused = self._usage.cached or 0
+            late_s = clock.monotonic() - self._resumed_at if self._shows_tokens else None
             self._events.resumed(self._entry.rid, self._recomputed, reused, late_s, self._last_output_at)
         self._is_closed = True
 

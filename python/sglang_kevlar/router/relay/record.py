@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from sglang_kevlar.pod_protocol.carried_record import (
     COUNTS_LINE_START,
+    HELD_BACK_LINE_START,
     LINE_START,
     RECORD_HEADER,
     RESUME_HEADER,
@@ -33,6 +34,7 @@ _DROPPED = (
 #: a line of the record, or a comment of a proxy, which the worker does not count as an event
 _NO_EVENT = re.compile(rb"(?m)^(?:(%b.*\n)|:.*\n\n?)" % LINE_START)
 _COUNTS = re.compile(rb"%b(\d{1,10}) (\d{1,10})\n" % re.escape(COUNTS_LINE_START))
+_HELD_BACK = re.compile(rb"%b(\d{1,10})\n" % re.escape(HELD_BACK_LINE_START))
 _LATER_LINE = re.compile(rb"\n[%b:]" % LINE_START[:1])
 
 
@@ -44,7 +46,7 @@ def without_lines(data: bytes) -> bytes:
 class CarriedRecord:
     """The lines of one response, over all its attempts. Beyond a bound the stream continues without a record."""
 
-    __slots__ = ("_budget", "_event_bytes", "_event_crc", "_lines", "is_dropped", "on_counts")
+    __slots__ = ("_budget", "_event_bytes", "_event_crc", "_lines", "held_back_s", "is_dropped", "on_counts")
 
     def __init__(self, budget: TranscriptBudget) -> None:
         self._budget = budget
@@ -55,6 +57,8 @@ class CarriedRecord:
         self._event_bytes = self._event_crc = 0
         #: gets the tokens that a worker has recomputed and restored to resume from this record
         self.on_counts: Callable[[int, int], None] | None = None
+        #: for how long that worker's parser has held back its first token
+        self.held_back_s = 0.0
 
     @property
     def is_usable(self) -> bool:
@@ -79,6 +83,8 @@ class CarriedRecord:
             self.keep(line)
         elif self.on_counts is not None and (counts := _COUNTS.fullmatch(line)):
             self.on_counts(int(counts[1]), int(counts[2]))
+        elif held_back := _HELD_BACK.fullmatch(line):
+            self.held_back_s = int(held_back[1]) / 1000
 
     def keep(self, lines: bytes) -> None:
         """``lines``: none of them has a meaning for the router."""

@@ -14,6 +14,8 @@ from sglang_kevlar.router.workers.partial_events import PartialEvents
 
 #: how a stream that SGLang refuses with status 200 begins
 ERROR_EVENT = b'data: {"error"'
+#: how an error begins in the streams of all APIs
+ERROR_EVENTS = (ERROR_EVENT, b"event: error\n", b"event: response.failed\n", b'{"error"')
 
 #: By route: every event that `FaultGate` has to look at contains one of these. Searching is much cheaper than parsing.
 _MARKS = {

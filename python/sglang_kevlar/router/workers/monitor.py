@@ -18,7 +18,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn, cast
 
 import msgspec
 
@@ -30,6 +30,7 @@ from sglang_kevlar.core.evidence import FailureFacts
 from sglang_kevlar.core.failure_detection import Loss
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.step_times import hardware_name
+from sglang_kevlar.observability.events import FailoverEvents
 from sglang_kevlar.pod_protocol.corruption_report import CORRUPTION_FIELD, CorruptionReport
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, REPORT_HEADER, SiblingReport
 from sglang_kevlar.router.workers import health, own_trouble
@@ -37,6 +38,7 @@ from sglang_kevlar.router.workers.addresses import is_unreachable
 from sglang_kevlar.router.workers.handover import WorkerHandover
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.model_info import ModelInfo, ModelWatch, may_be_blocked
+from sglang_kevlar.router.workers.pod_faults import PodFaults
 from sglang_kevlar.router.workers.pod_requests import PodRequests
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.silence import Verdict, WorkerPoll, WorkerSilence
@@ -160,6 +162,8 @@ class WorkerMonitor:
         self._usable_at = clock.monotonic()
         self._usable_tokens = 0
         self._pod_requests = PodRequests(args)
+        #: None until there is a failover core
+        self._pod_faults: PodFaults | None = None
         #: The poll for `confirm_reports`, and the monotonic time of its last reply.
         self._confirming: asyncio.Task[None] | None = None
         self._confirmed_at = -math.inf
@@ -172,7 +176,15 @@ class WorkerMonitor:
         if not self.facts.is_kevlar or drainer is None or self.channel is None:
             return b""
         request = drainer.dispatcher.find(wire_rid, self.channel) or drainer.planned.find(wire_rid)
-        return b"" if request is None else self._pod_requests.header_line(request, wire_rid)
+        if request is None:
+            return b""
+        self._faults_in(drainer).on_attempt(self._pod_requests.name_of(wire_rid), request.entry.rid)
+        return self._pod_requests.header_line(request, wire_rid)
+
+    def _faults_in(self, drainer: Drainer) -> PodFaults:
+        if self._pod_faults is None:
+            self._pod_faults = PodFaults(cast(FailoverEvents, drainer.dispatcher.events))
+        return self._pod_faults
 
     def confirm_reports(self) -> bool:
         """See `Channel.confirm_reports`."""
@@ -569,6 +581,8 @@ class WorkerMonitor:
             lifecycle.sibling = msgspec.convert(reported, SiblingReport)
             if (channel := self.channel) is not None:
                 channel.place = dataclasses.replace(channel.place, host=self._worker.host)
+            if (drainer := self._drainer()) is not None:
+                self._faults_in(drainer).note(lifecycle.sibling, lifecycle.group, lifecycle.epoch, self._worker.host)
             self._follow_ending(lifecycle, lifecycle.sibling)
             self._note_requests(lifecycle, lifecycle.sibling)
 

@@ -44,6 +44,9 @@ class PodRequests:
         secret = self._secret_of(wire_rid)
         return RouterAttempt(secret, _has_failed_elsewhere(request), request.entry.adapter_digest).header_line
 
+    def name_of(self, wire_rid: str) -> str:
+        return RouterAttempt(self._secret_of(wire_rid)).name
+
     def _secret_of(self, wire_rid: str) -> bytes:
         return hashlib.blake2b(wire_rid.encode(), key=self._key, digest_size=12).hexdigest().encode()
 
@@ -66,7 +69,7 @@ class PodRequests:
         lent_before, self._lent = self._lent, {}
         for request in requests:
             attempt = request.attempt
-            name = RouterAttempt(self._secret_of(attempt.wire_rid)).name
+            name = self.name_of(attempt.wire_rid)
             request.offer = attempt, now + OFFER_VALID_S if name in offered else -math.inf
             earlier = request.pod_reports.pop(attempt, None)
             report = of_pod.requests.get(name)

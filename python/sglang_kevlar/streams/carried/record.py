@@ -15,6 +15,7 @@ import msgspec
 from sglang.srt.environ import envs
 from sglang.srt.managers.io_struct import BatchStrOutput
 
+from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure import RETRY_AFTER_S, Failure, FailureKind
 from sglang_kevlar.core.journal import Entry
 from sglang_kevlar.core.marks import Marks
@@ -23,6 +24,7 @@ from sglang_kevlar.core.takeover_state import TakeoverState
 from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.pod_protocol.carried_record import (
     COUNTS_LINE_START,
+    HELD_BACK_LINE_START,
     OTHER_MEDIA,
     OTHER_PROMPT,
     REFUSED,
@@ -54,6 +56,8 @@ _NO_DIGEST = "id "
 #: The names of updates mean nothing on another server, and an update from tensors keeps the fingerprint.
 _UPDATED_WEIGHTS = "weights that were updated at run time cannot be compared between servers"
 _PROMPT_DIFFERENCES = {OTHER_PROMPT: "it renders another prompt", OTHER_MEDIA: "it has got other media"}
+#: The router is told if the first token after a resume has had no event for this long.
+MIN_HELD_BACK_S = 0.1
 
 
 def refusal(why: str, kind: FailureKind = "not_continuable") -> Failure:
@@ -108,6 +112,8 @@ class CarriedProgress(Progress):
         #: for the next line
         self._unsent: list[Item] = []
         self._counts_lines = b""
+        #: when the first of those lines was added (monotonic time)
+        self._resumed_at = 0.0
         #: the marks that the record has of a request on the fast path
         self._marks: Marks = {}
         self._has_begun = False
@@ -192,6 +198,8 @@ class CarriedProgress(Progress):
         if part.awaits_resume:
             part.awaits_resume = False
             restored = max(0, entry.context_tokens - len(tokens) - request.recomputed_now)
+            if not self._counts_lines:
+                self._resumed_at = clock.monotonic()
             self._counts_lines += b"%b%d %d\n" % (COUNTS_LINE_START, request.recomputed_now, restored)
         state = _changing_state(entry)
         if state != part.state or request.message.return_logprob or not _has_only_tokens(batch, row):
@@ -251,6 +259,8 @@ class CarriedProgress(Progress):
         if not self._unsent:
             return b""
         lines = self._counts_lines + self._lines.write(self._unsent, now)
+        if self._counts_lines and (held_back_s := now - self._resumed_at) >= MIN_HELD_BACK_S:
+            lines = b"%b%d\n%b" % (HELD_BACK_LINE_START, held_back_s * 1000, lines)
         self._counts_lines = b""
         self._unsent.clear()
         if self._lines.is_void:

@@ -53,7 +53,17 @@ Json: TypeAlias = dict[str, Any]
 #: A group's merged state is the first of these that any frontend reports.
 _STATES = ("down", "starting", "draining", "suspect", "ready")
 #: the fields of a failover record that are summed over the frontends
-_COUNTS = ("redirected", "recomputed_tokens", "restored_tokens", "held", "refused", "aborted", "pending")
+_COUNTS = (
+    "redirected",
+    "recomputed_tokens",
+    "restored_tokens",
+    "held",
+    "refused",
+    "pending",
+    "saved",
+    "lost",
+    "aborted",
+)
 
 
 def merge_status(own: Json, others: Iterable[Json]) -> Json:
@@ -126,6 +136,8 @@ def _merge_failover(one: Json, other: Json) -> Json:
     longest = {name: max(stall[name] for stall in stalls) for name in ("p50", "max")} if stalls else None
     counts = {name: one[name] + other[name] for name in _COUNTS}
     borrowed: Counter[str] = Counter(one.get("borrowed")) + Counter(other.get("borrowed"))
+    if taken_back := one.get("taken_back", 0) + other.get("taken_back", 0):
+        counts["taken_back"] = taken_back
     return {**first, **counts, "stall_ms": longest} | ({"borrowed": dict(borrowed)} if borrowed else {})
 
 
