@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import httpx
 import msgspec
 import pytest
-from fastapi import FastAPI
+from fastapi import FastAPI, Request
 from sglang.srt.managers.io_struct import (
     GenerateReqInput,
     LoadLoRAAdapterReqInput,
@@ -69,7 +68,8 @@ class Pod:
 
     async def files_for(self, name: str, is_for_router: bool = True) -> str:
         """The digest of the files with which a request would run. Raises ValueError."""
-        self._plugin._adapters.note_caller(SimpleNamespace(headers=[ROUTER_HEADER.decode()] if is_for_router else []))
+        headers = [(ROUTER_HEADER, b"1")] if is_for_router else []
+        await self._plugin.admit_call(Request({"type": "http", "headers": headers}))
         request = GenerateReqInput(input_ids=[1], lora_path=name)
         await self.manager._validate_and_resolve_lora(request)
         return self.in_ranks[request.lora_id]
