@@ -119,6 +119,7 @@ def test_metrics_have_their_own_port(client: httpx.Client, metrics_port: int) ->
     assert 'sglang_kevlar_group_ready{group="0"} 1.0' in metrics
     assert 'sglang_kevlar_group_requests{group="0"}' in metrics
     assert "sglang:time_to_first_token_seconds_count" in metrics
+    assert 'sgl_router_request_duration_seconds_count{route="/generate"}' in metrics
     assert httpx.get(f"{url}/kevlar/status", timeout=60).status_code == 404
 
 

@@ -64,17 +64,20 @@ class RollingLatency:
         self.ttft: LatencySink | None = None
         self.itl: LatencySink | None = None
 
-    def tokens(self, now: float, waited: float, count: int, first: bool, steps: int = 1) -> None:
+    def tokens(
+        self, now: float, waited: float, count: int, first: bool, steps: int = 1, is_streamed: bool = True
+    ) -> None:
         """A request got ``count`` tokens at once, ``waited`` seconds after its last ones, or after it arrived.
 
         As in SGLang's metrics, each of these tokens counts with its share of the time. The longest wait is divided
-        only if the tokens came in several ``steps``, and the first ones were held back.
+        only if the tokens came in several ``steps``, and the first ones were held back. The sinks get only the
+        tokens of streams, whose times a client sees.
         """
         current = self._current
         second = int(now)
         if second != current.second:
             current = self._rotate(second)
-        if count == 1 and not first:
+        if count == 1 and not first and is_streamed:
             current.waits.append(waited)
             return
         current.tokens += count
@@ -82,13 +85,13 @@ class RollingLatency:
             current.firsts[bisect_left(BOUNDS, waited)] += 1
             if waited > current.first_max:
                 current.first_max = waited
-            if self.ttft is not None:
+            if self.ttft is not None and is_streamed:
                 self.ttft.observe(waited)
         else:
             current.gaps[bisect_left(BOUNDS, waited / count)] += count
             if waited / steps > current.gap_max:
                 current.gap_max = waited / steps
-            if self.itl is not None:
+            if self.itl is not None and is_streamed:
                 self.itl.observe(waited / count, count)
 
     def waits(self, now: float) -> tuple[list[float], float]:

@@ -12,10 +12,11 @@ value. Without the zero it would miss the first event, and an alert would stay s
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import socket
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from itertools import product
 from types import SimpleNamespace
@@ -99,6 +100,13 @@ LOAD_GAUGES = {
 }
 #: the ``worker_group`` under which ``sglang:num_queue_reqs`` has the requests that a frontend holds
 FRONTEND_LABEL = "frontend"
+
+MEDIA_TYPE = "text/plain; version=0.0.4"
+#: a line with labels, of one of our metrics or of the `LOAD_GAUGES`
+_OWN_SAMPLE = re.compile(
+    rf"(?m)^(?P<name>sglang_kevlar_\w+|sglang:(?:{'|'.join(LOAD_GAUGES)}))\{{(?P<labels>.*)\}} (?P<value>\S+)\n"
+)
+_LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
 
 def shadow_gauges(status: dict[str, Any]) -> dict[str, float]:
@@ -215,6 +223,8 @@ class PrometheusMetrics(NoMetrics):
 
     def __init__(self, groups: Iterable[int], is_shared: bool = True) -> None:
         """``is_shared``: False in a router without SGLang, whose one process has all values (`exposition`)."""
+        #: return further metric families, whose values are in this process alone
+        self.collectors: list[Callable[[], Iterable[Any]]] = []
         if is_shared:
             self._share_with_other_processes()
         from prometheus_client import Counter, Gauge, Histogram, disable_created_metrics
@@ -351,19 +361,28 @@ class PrometheusMetrics(NoMetrics):
             raise RuntimeError("PROMETHEUS_MULTIPROC_DIR is not set")
         forget_dead_processes(directory)
         # This import has to come after the check, because prometheus_client reads the environment when it is imported.
-        from prometheus_client import multiprocess, values
+        from prometheus_client import values
 
         if not getattr(values.ValueClass, "_multiprocess", False):
             raise RuntimeError("prometheus_client was imported before PROMETHEUS_MULTIPROC_DIR was set")
-        # prometheus_client cannot remove what is in its files.
-        collect = multiprocess.MultiProcessCollector.collect
-        multiprocess.MultiProcessCollector.collect = lambda files: self._of_known(collect(files))  # type: ignore
 
-    def exposition(self, others: Iterable[Any]) -> bytes:
-        """The metrics of this process, and the families of ``others``, in Prometheus' text format."""
-        from prometheus_client import REGISTRY, generate_latest
+    def page(self, rendered: bytes) -> bytes:
+        """Return /metrics, from what prometheus_client has rendered in the text format.
 
-        return generate_latest(SimpleNamespace(collect=lambda: [*self._of_known(REGISTRY.collect()), *others]))
+        It cannot remove a series from its files, so outdated ones are left out here. The `collectors` are added.
+        """
+        from prometheus_client import generate_latest
+
+        groups = None if self._shown is None else {None, FRONTEND_LABEL, *map(str, self._shown)}
+        shown = _OWN_SAMPLE.sub(lambda line: line[0] if self._is_shown(line, groups) else "", rendered.decode())
+        families = [family for collect in self.collectors for family in collect()]
+        return shown.encode() + generate_latest(SimpleNamespace(collect=lambda: families))
+
+    def exposition(self) -> bytes:
+        """The `page` of a process that shares no metrics with others."""
+        from prometheus_client import generate_latest
+
+        return self.page(generate_latest())
 
     def _introduce(self, group: int) -> None:
         """Set everything that can happen to a group to zero before it happens."""
@@ -484,21 +503,15 @@ class PrometheusMetrics(NoMetrics):
     def keep(self, groups: Collection[int]) -> None:
         self._shown = {*groups}
 
-    def _of_known(self, metrics: Iterable[Any]) -> Iterator[Any]:
-        shown = None if self._shown is None else {None, FRONTEND_LABEL, *map(str, self._shown)}
-        for metric in metrics:
-            if shown is not None:
-                metric.samples = [one for one in metric.samples if _group_of(metric.name, one.labels) in shown]
-            if metric.name in _SHOWN_UNLESS_ZERO:
-                metric.samples = [sample for sample in metric.samples if sample.value]
-            if metric.name == "sglang_kevlar_host_failures":
-                metric.samples = [sample for sample in metric.samples if sample.labels["host"] in self._hosts.shown]
-            if metric.name == "sglang:num_queue_reqs":
-                # Some gateways read only one series of this gauge, so a frontend's is shown only while it has requests.
-                metric.samples = [
-                    s for s in metric.samples if s.value or s.labels.get("worker_group") != FRONTEND_LABEL
-                ]
-            yield metric
+    def _is_shown(self, line: re.Match[str], groups: Collection[str | None] | None) -> bool:
+        name, labels, is_zero = line["name"], dict(_LABEL.findall(line["labels"])), float(line["value"]) == 0
+        if groups is not None and _group_of(name, labels) not in groups:
+            return False
+        if name == "sglang_kevlar_host_failures_total":
+            return json.loads(f'"{labels["host"]}"', strict=False) in self._hosts.shown
+        # Some gateways read only one series of this gauge, so a frontend's is shown only while it has requests.
+        is_frontend_queue = name == "sglang:num_queue_reqs" and labels.get("worker_group") == FRONTEND_LABEL
+        return not (is_zero and (is_frontend_queue or name in _SHOWN_UNLESS_ZERO))
 
     def load(self, group: int, name: str, model: str, load: Any) -> None:
         for gauge, field in LOAD_GAUGES.items():

@@ -124,6 +124,7 @@ def serve(
         routing_hints,
     )
     from sglang_kevlar.http_common.client_connection import ClientConnections
+    from sglang_kevlar.observability.metrics import PrometheusMetrics
     from sglang_kevlar.runtime.garbage import CollectAfterFailover
     from sglang_kevlar.runtime.monitor.loop_heartbeat import Repeated, beats
     from sglang_kevlar.server import (
@@ -138,6 +139,7 @@ def serve(
         warmup,
     )
     from sglang_kevlar.server.engine_launch import GroupsEngine
+    from sglang_kevlar.server.metrics_page import MetricsPage
     from sglang_kevlar.server.startup_banner import log_startup_banner
     from sglang_kevlar.upstream.adapter import http_api
 
@@ -153,6 +155,8 @@ def serve(
     _install_optional_patches()
     middleware.install(app, plugins)
     routing_hints.install(app, args)
+    if isinstance(manager.metrics, PrometheusMetrics):
+        app.add_middleware(MetricsPage, metrics=manager.metrics)
     endpoints.install(app, manager, http_server.HEALTH_CHECK_TIMEOUT)
     endpoints.patch_server_info(app, manager.count_ranks, manager.failover.groups.limits)
     present_limits.patch_model_cards(app, manager.failover.groups.limits)

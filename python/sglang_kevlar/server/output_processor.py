@@ -241,7 +241,7 @@ class OutputProcessor:
         steps = len(tokens) if request.has_stop_strings or not request.is_streamed else 1
         last_output_at = request.waits_since if request.is_streamed and not is_first else None
         if len(tokens) and not request.is_probe:
-            self.latency.tokens(now, now - request.waits_since, len(tokens), is_first, steps)
+            self.latency.tokens(now, now - request.waits_since, len(tokens), is_first, steps, request.is_streamed)
             request.waits_since = now
         self._journal.append_tokens(entry, tokens)
         drafts = batch.spec_correct_drafts_histogram

@@ -18,7 +18,8 @@ class Steps:
 
         registry = CollectorRegistry()
         multiprocess.MultiProcessCollector(registry)
-        print(generate_latest(registry).decode())
+        rendered = generate_latest(registry)
+        print((self.metrics.page(rendered) if hasattr(self, "metrics") else rendered).decode())
 
     def record_every_metric(self) -> None:
         self.metrics.failover(0, "signal", 0.02)

@@ -34,6 +34,8 @@ def test_each_token_counts_once_with_its_exact_time_however_it_was_recorded() ->
     latency.tokens(10.0, 0.3, 1, first=True)
     latency.tokens(10.1, 0.01, 1, first=False)
     latency.tokens(11.1, 1.0, 2, first=False)
+    latency.tokens(11.1, 9.0, 50, first=True, is_streamed=False)
+    latency.tokens(11.1, 9.0, 1, first=False, is_streamed=False)
     latency.waits(11.2)[0].extend([100.0, 0.001])
     for _ in range(2):
         found = list(metrics.collect())

@@ -9,12 +9,15 @@ from typing import Any
 from fastapi import FastAPI
 from sglang.srt.managers.tokenizer_manager import ServerStatus
 from sglang.srt.server_args import ServerArgs
+from starlette.middleware import Middleware
 
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.http_common import certificates, connection_limit, probe_paths, request_ids
+from sglang_kevlar.observability.metrics import PrometheusMetrics
+from sglang_kevlar.router.relay.standalone.client_metrics import ClientMetrics, CountResponses
 from sglang_kevlar.runtime.processes.port_probe import reach
 from sglang_kevlar.server.calls import AdapterRegistry
-from sglang_kevlar.server.plugin import FrontendDuties, ServerPlugin
+from sglang_kevlar.server.plugin import Frontend, FrontendDuties, ServerPlugin
 
 
 class TokenModePlugin(ServerPlugin):
@@ -32,6 +35,9 @@ class TokenModePlugin(ServerPlugin):
             watches_starts=False,
         )
 
+    def attach(self, frontend: Frontend) -> None:
+        self._frontend = frontend
+
     def wrap_app(self, app: FastAPI) -> None:
         connection_limit.count_worker_connections()
         if self._args.frontend_name is None:  # peers know a frontend by its certificate
@@ -39,6 +45,12 @@ class TokenModePlugin(ServerPlugin):
         if not self._args.request_id_headers:  # with that flag, every frontend has the middleware
             request_ids.install(app)
         probe_paths.install(app, probe_paths.ROUTER_ALIASES)
+        metrics = self._frontend.metrics
+        # A scrape reaches one of several frontends, which would show only its own counts.
+        if isinstance(metrics, PrometheusMetrics) and self._frontend.manager.others is None:
+            client_metrics = ClientMetrics(self._frontend.failover.outputs.stalls.latency)
+            metrics.collectors.append(client_metrics.collect)
+            app.user_middleware.insert(0, Middleware(CountResponses, metrics=client_metrics))
 
 
 class RouterAdapterRegistry(AdapterRegistry):

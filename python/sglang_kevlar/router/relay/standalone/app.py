@@ -23,7 +23,7 @@ from sglang_kevlar.http_common.limits import Limits, cors_options
 from sglang_kevlar.http_common.messages_key import MessagesKey
 from sglang_kevlar.http_common.request_ids import RequestIds
 from sglang_kevlar.observability.dashboard import PageFiles
-from sglang_kevlar.observability.metrics import NoMetrics, PrometheusMetrics
+from sglang_kevlar.observability.metrics import MEDIA_TYPE, NoMetrics, PrometheusMetrics
 from sglang_kevlar.router.relay.middleware import RelayMiddleware
 from sglang_kevlar.router.relay.standalone import sglang_routes
 from sglang_kevlar.router.relay.standalone.client_metrics import CountResponses
@@ -56,6 +56,7 @@ def application(router: StandaloneRouter, settings: Settings, keys: Keys, metric
     app = AccessCheck(app, ADMIN_ROUTES.need_of, keys)
     app = RequestIds(app, args.request_id_headers)
     if isinstance(metrics, PrometheusMetrics):
+        metrics.collectors.append(router.client_metrics.collect)
         app = CountResponses(app, router.client_metrics)
     app = ClientConnections(app, args.stream_keep_alive)
     app = probe_paths.ProbePaths(PageFiles(app), probe_paths.ROUTER_ALIASES)
@@ -70,7 +71,7 @@ def _own_routes(router: StandaloneRouter, metrics: NoMetrics) -> FastAPI:
     if isinstance(metrics, PrometheusMetrics):
 
         async def exposition() -> Response:
-            return Response(metrics.exposition(router.client_metrics.collect()), media_type="text/plain; version=0.0.4")
+            return Response(metrics.exposition(), media_type=MEDIA_TYPE)
 
         for path in ("/metrics", "/metrics/"):
             app.add_api_route(path, exposition, methods=["GET"])
