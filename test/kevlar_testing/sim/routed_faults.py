@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from kevlar_testing.sim.routed_pods import Client, RoutedFleet, play_routed
 from kevlar_testing.sim.siblings_fleet import Fleet, Result, play_fleet
 from kevlar_testing.sim.siblings_pod import Pod
+from kevlar_testing.sim.siblings_replica import is_lent
 from kevlar_testing.sim.siblings_scenarios import POISONS
 from sglang_kevlar.config.plan import KevlarArgs
 
@@ -107,10 +108,16 @@ def _faults_met(fleet: Fleet, client: Client) -> int:
     return client.faulty_pods + later
 
 
+def _count_moves(client: Client) -> int:
+    """Without returns to the replica that has had this attempt: from a lender with a queue, or after a trial."""
+    places = {job if is_lent(job) else job.message.rid.partition("~")[0] for job in client.runs}
+    return len(places) - 1
+
+
 def _check_moves(routed: RoutedFleet, moves_per_fault: int) -> None:
     for number, client in enumerate(routed.clients):
         if client.is_stream and not client.victims:
-            moves = len(client.runs) - 1
+            moves = _count_moves(client)
             faults = _faults_met(routed.fleet, client)
             assert moves <= moves_per_fault * faults, f"stream {number} has moved {moves} times for {faults} faults"
 
