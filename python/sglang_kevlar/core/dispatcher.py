@@ -712,7 +712,7 @@ class Dispatcher(Generic[RequestT]):
         if request.is_lent:
             return  # its borrower does this
         if request.adapter is not None and not request.delivered_tokens:
-            entry.adapter_digest = target.adapter_digest(request.adapter)
+            journal.note_adapter(entry, target.adapter_digest(request.adapter))
         if (needed := request.needed_weights) is not None:
             match = needed.compare(target.identity)
             assert match is not Match.DIFFERENT, f"request {entry.rid} continues with other weights"

@@ -313,6 +313,10 @@ class Journal:
         """These weights have computed the request's tokens so far."""
         entry.identity = identity
 
+    def note_adapter(self, entry: Entry, digest: str) -> None:
+        """The response begins on the adapter files with this digest."""
+        entry.adapter_digest = digest
+
     def note_version(self, entry: Entry, version: str, first_token: int) -> None:
         """The request's group generates its tokens from this index on with ``version``."""
         entry.versions = with_version(entry.versions, version, first_token)
