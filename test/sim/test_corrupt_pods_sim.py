@@ -77,6 +77,27 @@ def test_each_pod_that_is_out_has_a_passing_sibling_of_its_own(size: int, failin
     play_fleet(scenario)
 
 
+@pytest.mark.parametrize("first", [0, 1])
+def test_a_peer_that_returns_goes_to_the_pod_that_is_restarting(first: int) -> None:
+    async def scenario(fleet: Fleet) -> None:
+        fleet.restart_s = 60.0
+        *failing, peer = await fleet.start(3)
+        await corrupt([failing[first]], starts=1)
+        await asyncio.sleep(2 * REACTION_S)
+        waiting = failing[1 - first]
+        waiting.corrupt_for[0] = 1
+        await waiting.controllers.auditor.audit_now()
+        await fleet.until(lambda: any(client.is_peer for client in peer.siblings.lender.clients), "a peer", 10)
+        mark_group(peer.actor, 0, "it has failed one audit")
+        await asyncio.sleep(2 * REACTION_S)
+        mark_group(peer.actor, 0, "")
+        await keep(10, lambda: waiting.is_ready and sum(restarts(fleet)) == 1)
+        for pod in fleet.pods:
+            pod.exit()
+
+    play_fleet(scenario)
+
+
 def test_a_sibling_with_the_same_fault_is_no_peer_although_it_has_not_noticed_yet() -> None:
     async def scenario(fleet: Fleet) -> None:
         first, second = await fleet.start(2)

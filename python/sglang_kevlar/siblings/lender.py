@@ -474,7 +474,10 @@ class Lender(RequestHooks):
                 self._failover.spawn(self._renew_peer(client))
 
     async def _renew_peer(self, client: Client) -> None:
-        is_peer = self._serve_as_peer is not None and await self._serve_as_peer(client.name)
+        """A borrower that is out already comes first: it may be restarting, and cannot return for lack of a peer."""
+        is_any_out = any(_needs_peer(each) and each.need.is_borrowing for each in self.clients)
+        has_turn = client.is_peer or client.need.is_borrowing or not is_any_out
+        is_peer = has_turn and self._serve_as_peer is not None and await self._serve_as_peer(client.name)
         client.is_peer = is_peer and _needs_peer(client)
         client.peer_due_at = clock.monotonic() + PEER_INTERVAL_S
         client.offer_due_at = 0.0
