@@ -15,6 +15,7 @@ from kevlar_testing.e2e.single_group import kill
 from kevlar_testing.e2e.streams import start_on
 from kevlar_testing.e2e.token_requests import flush, run_all, update
 from kevlar_testing.model_edits import fine_tune
+from sglang_kevlar.pod_protocol.weights_report import WEIGHTS_ID_FIELD
 
 pytestmark = pytest.mark.gate
 slow = pytest.mark.slow
@@ -79,8 +80,10 @@ def test_a_touch_costs_nothing_and_other_weights_end_a_lone_replicas_streams(mod
         for file in model.iterdir():
             file.touch()
         check_resumed(server)
+        assert server.get("/model_info").json()[WEIGHTS_ID_FIELD] == server.group(0)["weights_id"]
         replace(model)
         check_replaced(server)
+        assert server.get("/model_info").json()[WEIGHTS_ID_FIELD] == ""
 
 
 @slow

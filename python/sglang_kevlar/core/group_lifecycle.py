@@ -26,7 +26,7 @@ from sglang_kevlar.core.prefill_time import PrefillTime
 from sglang_kevlar.core.prefix_index import PrefixIndex
 from sglang_kevlar.core.queue_report import RankReport
 from sglang_kevlar.core.settings import FailoverSettings
-from sglang_kevlar.core.weights_identity import WeightsIdentity
+from sglang_kevlar.core.weights_identity import PodFiles, WeightsIdentity
 from sglang_kevlar.core.weights_name import CHANGING, WeightsName
 from sglang_kevlar.pod_protocol.corruption_report import CorruptionReport
 from sglang_kevlar.pod_protocol.sibling_report import SiblingReport
@@ -164,10 +164,10 @@ class GroupLifecycle:
         if known.without_name().differs_from(self.identity):
             self._earlier_identities.append((clock.monotonic(), known))
 
-    def change_weights(self, label: str) -> None:
-        """An external worker reports other weights than before. Nothing but their label is known of them yet."""
+    def change_weights(self, label: str, files: PodFiles | None = None) -> None:
+        """An external worker reports other weights than before. They have no probe yet."""
         self._earlier_identities.append((clock.monotonic(), self.identity))
-        self.identity = WeightsIdentity(self.weights, label)
+        self.identity = WeightsIdentity(self.weights, label, files=files)
 
     def has_changed_weights_since(self, time: float) -> bool:
         return any(left_at > time for left_at, _ in self._earlier_identities)

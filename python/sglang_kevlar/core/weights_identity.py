@@ -53,6 +53,16 @@ class Probe:
 
 
 @dataclass(frozen=True, slots=True)
+class PodFiles:
+    """What an external worker that runs SGLang-Kevlar says about its weights."""
+
+    #: the fingerprint of its replicas; not empty
+    weights_id: str
+    #: its --json-model-override-args, with which equal files may be another model
+    overrides: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class WeightsIdentity:
     """What the frontend knows about one set of weights. An empty field is unknown."""
 
@@ -64,13 +74,20 @@ class WeightsIdentity:
     fingerprint: str = ""
     #: an external worker has this in place of a `fingerprint`
     probe: Probe | None = None
+    #: between two external workers that have it, this decides in place of the `probe`
+    files: PodFiles | None = None
 
     def compare(self, other: WeightsIdentity) -> Match:
-        """Names and labels can show that weights differ. Only fingerprints or probes show that they are equal."""
+        """Names and labels can show that weights differ. Only files or probes show that they are equal."""
         if _differ(self.name, other.name) or _differ(self.label, other.label):
             return Match.DIFFERENT
         if self.fingerprint and other.fingerprint:
             return Match.EQUAL if may_be_same(self.fingerprint, other.fingerprint) else Match.DIFFERENT
+        if self.files is not None and other.files is not None:
+            if not may_be_same(self.files.weights_id, other.files.weights_id):
+                return Match.DIFFERENT
+            if self.files.overrides == other.files.overrides:
+                return Match.EQUAL
         if self.probe is not None and other.probe is not None:
             return _compare_probes(self.probe, other.probe)
         return Match.UNKNOWN
@@ -80,7 +97,7 @@ class WeightsIdentity:
 
     def without_name(self) -> WeightsIdentity:
         """For a request, whose name is in `Entry.weights`: an update changes that by rules of its own."""
-        return WeightsIdentity(CHANGING, self.label, self.fingerprint, self.probe)
+        return WeightsIdentity(CHANGING, self.label, self.fingerprint, self.probe, self.files)
 
     def followed_by(self, later: WeightsIdentity) -> WeightsIdentity:
         """The weights of a response that has got further tokens from ``later``.
@@ -91,7 +108,9 @@ class WeightsIdentity:
         if self.differs_from(later):
             return later
         fingerprint = max(self.fingerprint, later.fingerprint, key=len)
-        return WeightsIdentity(later.name, self.label or later.label, fingerprint, self.probe or later.probe)
+        return WeightsIdentity(
+            later.name, self.label or later.label, fingerprint, self.probe or later.probe, self.files or later.files
+        )
 
 
 def _differ(one: str, other: str) -> bool:

@@ -18,6 +18,8 @@ from sglang.srt.runtime_context import get_lora
 from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.interfaces import RequestHooks
+from sglang_kevlar.core.weight_labels import has_named_weights
+from sglang_kevlar.core.weights_identity import WeightsIdentity
 from sglang_kevlar.server.plugin import Frontend
 from sglang_kevlar.upstream import hub, model_files
 from sglang_kevlar.weights import control_guards
@@ -144,6 +146,13 @@ class WeightsAdmin:
 
     def label_of(self, group: GroupLifecycle) -> str:
         return group.identity.label or self.rolling.version_of(group.weights) or self._label
+
+    def weights_id(self) -> str:
+        """See `WEIGHTS_ID_FIELD`. It stays while no replica is up, because siblings lend only equal weights."""
+        named = WeightsIdentity(self.changes.content, fingerprint=self.changes.fingerprint)
+        lifecycles = (channel.lifecycle for channel in self._failover.groups.channels.values())
+        all_have_them = all(has_named_weights(each.identity, named) for each in lifecycles if each.is_up_to_date)
+        return named.fingerprint if all_have_them and self.changes.are_weights_from_files else ""
 
     def labels_for_new_requests(self) -> set[str]:
         """Those of the serving groups. While none serves, the last ones, so that requests are held as without a

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections.abc import Sequence
 from typing import Any
@@ -14,7 +15,9 @@ from sglang_kevlar.config.plan import LaunchPlan, Paths
 from sglang_kevlar.core.weights_name import AT_START
 from sglang_kevlar.http_common.service import Service
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.pod_protocol.weights_report import WEIGHTS_ID_FIELD
 from sglang_kevlar.server.control_requests import ControlRequests, FlushStoredKv
+from sglang_kevlar.server.endpoints import wrap_routes
 from sglang_kevlar.server.failover import MakeHooks, SglangFailover
 from sglang_kevlar.server.plugin import CallConstraint, Frontend, Rollout, ServerPlugin
 from sglang_kevlar.weights import control_calls, control_guards, trainer_routes
@@ -91,6 +94,15 @@ class WeightsPlugin(ServerPlugin):
         trainer_routes.install(app, self.admin, for_trainers=not self._plan.kevlar.only_routes)
         if self._adapters is not None:
             self._adapters.add_routes(app)
+        if not self._plan.kevlar.only_routes:
+            wrap_routes(app, {"/model_info": "model_info"}, self._with_weights_id)
+
+    def _with_weights_id(self, endpoint: Any) -> Any:
+        @functools.wraps(endpoint)
+        async def model_info(**arguments: Any) -> Any:
+            return {**await endpoint(**arguments), WEIGHTS_ID_FIELD: self.admin.weights_id()}
+
+        return model_info
 
     def services(self) -> Sequence[Service]:
         if (folder := self._plan.kevlar.published_weights) is None or self._paths.frontend != 0:

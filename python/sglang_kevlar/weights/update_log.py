@@ -714,6 +714,11 @@ class UpdateLog:
         return self._changes.files.fingerprint
 
     @property
+    def are_weights_from_files(self) -> bool:
+        """Whether no update in memory has come on top of the files, or is open."""
+        return self._changes.not_replayable is None
+
+    @property
     def is_rolled_back(self) -> bool:
         """Whether the update that a trainer is sending was rolled back, so that the rest of it must be refused."""
         return self._changes.is_rolled_back

@@ -25,6 +25,7 @@ from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD
 from sglang_kevlar.pod_protocol.outage import NO_REPLICA_FIELD
 from sglang_kevlar.pod_protocol.request_report import RequestReport, RouterAttempt
 from sglang_kevlar.pod_protocol.sibling_report import REPORT_FIELD, SiblingReport
+from sglang_kevlar.pod_protocol.weights_report import WEIGHTS_ID_FIELD
 from sglang_kevlar.router.workers.health import PROBE_RID_PREFIX
 
 VOCABULARY = 200
@@ -282,7 +283,14 @@ class StandIn:
         return self._info
 
     def _model_info(self) -> dict[str, Any]:
-        names = ("model_path", "served_model_name", "tokenizer_path", "weight_version", "architectures")
+        names = (
+            "model_path",
+            "served_model_name",
+            "tokenizer_path",
+            "weight_version",
+            "architectures",
+            WEIGHTS_ID_FIELD,
+        )
         return {name: self._info[name] for name in names if name in self._info} | self.updates
 
     def _models(self) -> dict[str, Any]:

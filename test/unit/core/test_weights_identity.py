@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sglang_kevlar.core.weights_identity import Match, Probe, WeightsIdentity
+from sglang_kevlar.core.weights_identity import Match, PodFiles, Probe, WeightsIdentity
 from sglang_kevlar.core.weights_name import AT_START, WeightsName
 
 
@@ -18,6 +18,10 @@ from sglang_kevlar.core.weights_name import AT_START, WeightsName
         ({"label": "1"}, {"label": "2"}, Match.DIFFERENT),
         ({"label": "1", "name": AT_START}, {"label": "1", "name": AT_START}, Match.UNKNOWN),
         ({"fingerprint": "a"}, {"label": "1"}, Match.UNKNOWN),
+        ({"files": PodFiles("a")}, {"files": PodFiles("a-blobs")}, Match.EQUAL),
+        ({"files": PodFiles("a")}, {"files": PodFiles("b")}, Match.DIFFERENT),
+        ({"files": PodFiles("a", '{"rope_theta": 1}')}, {"files": PodFiles("a", "{}")}, Match.UNKNOWN),
+        ({"files": PodFiles("a"), "label": "1"}, {"files": PodFiles("a"), "label": "2"}, Match.DIFFERENT),
     ],
 )
 def test_only_a_fingerprint_shows_that_weights_are_equal(one: dict, other: dict, match: Match) -> None:

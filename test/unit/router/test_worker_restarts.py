@@ -18,6 +18,7 @@ from sglang_kevlar.core.weights_identity import Match
 from sglang_kevlar.http_common.group_admin import GroupAdmin
 from sglang_kevlar.pod_protocol.adapter_report import ServedAdapter
 from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD
+from sglang_kevlar.pod_protocol.weights_report import WEIGHTS_ID_FIELD
 from sglang_kevlar.router.workers import monitor, source, weights_probe
 from sglang_kevlar.router.workers.adapters import adapter_of
 
@@ -26,6 +27,7 @@ pytestmark = [pytest.mark.gate, pytest.mark.io]
 LORA = {"enable_lora": True}
 #: the arguments of `fleet` for our own pods
 PODS = {"info": LORA | {OFFER_FIELD: None}, "adapter_files": {"/old": "old", "/new": "new"}, "are_siblings": True}
+NAMED_FILES = {WEIGHTS_ID_FIELD: "files"}
 streamed_or_not = pytest.mark.parametrize(
     "stream", [pytest.param(True, id="streamed"), pytest.param(False, id="whole", marks=pytest.mark.slow)]
 )
@@ -300,6 +302,29 @@ async def test_probe_that_fails_is_repeated(fleet, monkeypatch, status: int) -> 
         stream.cancel()
 
 
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_probe_that_times_out_at_the_join_is_repeated_without_clients_unless_the_worker_pauses(
+    fleet, monkeypatch, is_paused: bool
+) -> None:
+    monkeypatch.setattr(weights_probe, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(weights_probe, "JOIN_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(weights_probe, "MIN_INTERVAL_S", 3600.0)
+    async with fleet() as ours:
+        first, second = known(ours, 0), known(ours, 1)
+        if is_paused:
+            ours.workers[0].paused = ours.workers[0].unready = True
+            await eventually(lambda: first.paused_at > 0)
+            ours.workers[0].paused = ours.workers[0].unready = False
+            await eventually(lambda: ours.serving == [0, 1])
+        monkeypatch.setattr(weights_probe, "MIN_INTERVAL_S", 0.0)
+        await eventually(lambda: second.lifecycle.identity.probe)
+        if is_paused:
+            await asyncio.sleep(0.2)
+            assert first.lifecycle.identity.probe is None
+        else:
+            await eventually(lambda: first.lifecycle.identity.compare(second.lifecycle.identity) is Match.EQUAL)
+
+
 async def test_renewal_that_keeps_failing_is_given_up_and_leaves_the_earlier_probe(fleet, monkeypatch) -> None:
     for name in ("POLL_INTERVAL_S", "MIN_INTERVAL_S", "RENEWAL_INTERVAL_S"):
         monkeypatch.setattr(weights_probe, name, 0.001)
@@ -406,6 +431,61 @@ async def test_stream_is_marked_if_a_later_probe_shows_that_it_has_moved_to_othe
         await eventually(lambda: request.entry.redirects and request.entry.had_token)
         known(ours, 1).probe_due_at = -math.inf
         await eventually(lambda: "unknown_weights" in request.entry.marks)
+        stream.cancel()
+
+
+@pytest.mark.parametrize("is_planned", [False, True], ids=["crash", "removal"])
+@pytest.mark.parametrize("probe", ["timed out", "refused", "not taken", "noisy"])
+async def test_stream_moves_unmarked_between_pods_with_equal_files_whatever_their_probes(
+    fleet, monkeypatch, probe: str, is_planned: bool
+) -> None:
+    if probe == "timed out":
+        monkeypatch.setattr(weights_probe, "JOIN_TIMEOUT_S", 0.0)
+        monkeypatch.setattr(weights_probe, "TIMEOUT_S", 0.0)
+    async with fleet(2, NAMED_FILES | {"enable_memory_saver": probe == "not taken"}) as ours:
+        ours.workers[1].probe_failures = [400] if probe == "refused" else []
+        ours.workers[1].logprob_shift = 3.0 if probe == "noisy" else 0.0
+        await restart(ours, 1)
+        marks = marks_of_responses(ours)
+        stream = await ours.begin()
+        if is_planned:
+            ours.workers[0].hangs = True
+            ours.registry.leave(known(ours, 0))
+            await ours.failover.drainer.migrate_away(0)
+            ours.workers[0].hangs = False
+        else:
+            await ours.workers[0].die()
+        assert await stream == RIGHT and ours.tries == [1, 1] and marks == [set()]
+
+
+@pytest.mark.parametrize(("weights_id", "expected"), [("other", None), ("", {"unknown_weights"})])
+async def test_pod_that_names_other_files_or_none_is_no_longer_equal(fleet, monkeypatch, weights_id, expected) -> None:
+    monkeypatch.setattr(weights_probe, "TIMEOUT_S", 0.0)
+    async with fleet(2, NAMED_FILES) as ours:
+        ours.workers[1].updates[WEIGHTS_ID_FIELD] = weights_id
+        await eventually(lambda: known(ours, 1).lifecycle.has_changed_weights_since(0.0))
+        marks = marks_of_responses(ours)
+        stream = await ours.begin()
+        await ours.workers[0].die()
+        if expected is None:
+            assert (await stream).status == 500 and ours.tries == [1, 0]
+        else:
+            assert await stream == RIGHT and marks == [expected]
+
+
+async def test_later_probe_of_a_pod_that_names_its_files_marks_no_stream(fleet, monkeypatch) -> None:
+    monkeypatch.setattr(weights_probe, "POLL_INTERVAL_S", 0.001)
+    async with fleet(2, NAMED_FILES) as ours:
+        stream = await ours.begin(tokens=10_000)
+        (request,) = ours.failover.dispatcher.in_flight.values()
+        target = known(ours, 1).lifecycle
+        before = target.identity
+        ours.workers[1].logprob_shift = 0.2
+        await ours.workers[0].die()
+        await eventually(lambda: request.entry.redirects and request.entry.had_token)
+        known(ours, 1).probe_due_at = -math.inf
+        await eventually(lambda: target.identity.probe is not before.probe)
+        assert target.identity.files == before.files and not request.entry.marks
         stream.cancel()
 
 

@@ -44,6 +44,7 @@ class Pod:
         #: by ``lora_id``, the digest of what the ranks have
         self.in_ranks: dict[str, str] = {}
         app = FastAPI()
+        app.add_api_route("/model_info", lambda: {}, name="model_info")
         self._plugin.add_routes(app)
         self.http = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://pod")
 

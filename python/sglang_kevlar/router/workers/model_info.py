@@ -17,6 +17,8 @@ import msgspec
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.failure_detection import Loss
+from sglang_kevlar.core.weights_identity import PodFiles
+from sglang_kevlar.pod_protocol.weights_report import WEIGHTS_ID_FIELD
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.probe import (
     PROBE_TIMEOUT_S,
@@ -48,10 +50,11 @@ THROTTLED_INTERVAL_S = 1.0
 class ModelInfo(msgspec.Struct, frozen=True):
     """The fields of ``/model_info`` that tell models and weights apart. Older releases lack some."""
 
-    #: A weight update may change these three.
+    #: A weight update may change these four.
     model_path: str
     served_model_name: Any = None
     weight_version: Any = None
+    weights_id: str = msgspec.field(default="", name=WEIGHTS_ID_FIELD)
     #: Only another server has other values for these.
     tokenizer_path: Any = None
     is_generation: Any = None
@@ -68,6 +71,10 @@ class ModelInfo(msgspec.Struct, frozen=True):
         """The weight version; empty if there is none. ``info`` has that with which the worker started."""
         versions = self.weight_version, info.get("weight_version")
         return next((version for version in versions if isinstance(version, str)), "")
+
+    def files(self, info: ServerInfo) -> PodFiles | None:
+        """None unless the worker names the files of its weights. ``info`` has the flags with which it started."""
+        return PodFiles(self.weights_id, str(info.get("json_model_override_args"))) if self.weights_id else None
 
     def has_architecture_of(self, other: ModelInfo) -> bool:
         """Also true if one of the two does not say."""
@@ -143,8 +150,8 @@ class ModelWatch:
         self._sampled_at = -math.inf
         #: as of the last probe
         self._model = model
-        #: the path and the version in the last response to any request for ``/model_info``
-        self._weights = model.model_path, model.weight_version
+        #: the path, the version and the id in the last response to any request for ``/model_info``
+        self._weights = model.model_path, model.weight_version, model.weights_id
         #: set from a poll that differs from `_model` until a probe has explained that
         self._is_probe_due = False
         #: Whether that probe waits, because the worker is shutting down or warming up.
@@ -155,7 +162,7 @@ class ModelWatch:
 
     def shows_other_weights(self, polled: ModelInfo) -> bool:
         """Whether the worker has been updated or restarted since the last call."""
-        before, self._weights = self._weights, (polled.model_path, polled.weight_version)
+        before, self._weights = self._weights, (polled.model_path, polled.weight_version, polled.weights_id)
         return self._weights != before
 
     def on_poll(self, polled: ModelInfo) -> None:

@@ -502,7 +502,7 @@ class WorkerMonitor:
             return
         channel.is_label_polled = model is not None
         if model is not None and self._model_watch.shows_other_weights(model):
-            channel.lifecycle.change_weights(model.label(self.facts.info))
+            channel.lifecycle.change_weights(model.label(self.facts.info), model.files(self.facts.info))
             self.on_weights_changed()
 
     def _judge_scheduler(self, channel: WorkerChannel, poll: WorkerPoll, now: float) -> Loss | None:

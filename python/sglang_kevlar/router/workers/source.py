@@ -353,7 +353,9 @@ class ExternalWorkers(GroupSource):
         events = self.table.answers(g, facts, began := clock.monotonic())
         lifecycle = g.lifecycle
         self.adapter_sync.on_joined(g, probed.adapters)
-        lifecycle.identity = WeightsIdentity(label=model.label(facts.info), probe=probed.weights)
+        lifecycle.identity = WeightsIdentity(
+            label=model.label(facts.info), probe=probed.weights, files=model.files(facts.info)
+        )
         monitor.on_weights_changed = partial(self._weights_probes.on_changed, g)
         monitor.on_changed = lambda: self.act([GroupChanged(g.id, lifecycle.epoch)])
         self._weights_probes.on_joined(g)

@@ -94,6 +94,8 @@ class ExternalWorker(KnownGroup):
         self.probe_due_at = math.inf
         self.broken_probes = 0
         self.failed_probes = 0
+        #: How often `weights_probe` may still repeat the probe of its join while no client generates.
+        self.idle_retries = 0
         self.on_readmitted: Callable[[], None] = lambda: None
         #: How long the worker gets no requests after the frontend has fenced it.
         self.backoff = Backoff(args.restart_backoff, args.restart_backoff_max)

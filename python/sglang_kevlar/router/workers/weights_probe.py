@@ -2,11 +2,13 @@
 
 An update without a version changes nothing that a poll shows. So a probe is also renewed after a pause, and at
 intervals while the worker generates. Until then the earlier probe stays valid. An idle worker's expired probe is
-renewed just before a stream resumes there.
+renewed just before a stream resumes there. A worker that names its files shows each update, so its probe does not
+expire, and serves only to compare it with workers that name none.
 
 A probe is a request like any other, and a trainer expects none while it flushes the cache or has released the GPU's
 memory. So a worker that may be in a trainer's hands is probed only while clients generate through this router,
-and one that can release its memory only while they generate on that very worker.
+and one that can release its memory only while they generate on that very worker. The exception is a worker that was
+too slow for its probe as it joined, and has shown no pause or update since.
 """
 
 from __future__ import annotations
@@ -52,6 +54,8 @@ RENEWAL_INTERVAL_S = 60.0
 MAX_BROKEN_PROBES = 2
 #: A probe that is aborted or gets a 5xx is tried so many times, with exponential backoff from `MIN_INTERVAL_S`.
 MAX_FAILED_PROBES = 6
+#: If the probe at a worker's join times out, it is tried so many more times without any client's request.
+MAX_IDLE_RETRIES = 3
 #: the prompt for a worker without a tokenizer
 TOKEN_IDS = list(range(100, 164))
 
@@ -81,13 +85,18 @@ class WeightsProbes:
     async def at_join(self, worker: ExternalWorker, http: WorkerHttp, facts: ServerFacts) -> Probe | None:
         """Probe a worker that is about to join. None: that is not possible, or has to happen later. Raises OSError."""
         worker.probe_due_at = -math.inf
+        worker.idle_retries = 0
         if _may_sleep(facts):
             return None
-        with suppress(NotNowError):
+        try:
             probe = await _take(worker, http, facts, JOIN_TIMEOUT_S)
-            worker.probe_due_at = math.inf
-            return probe
-        return None
+        except ProbeFailedError:
+            return None
+        except NotNowError:
+            worker.idle_retries = MAX_IDLE_RETRIES
+            return None
+        worker.probe_due_at = math.inf
+        return probe
 
     def on_joined(self, worker: ExternalWorker) -> None:
         """Renew the probes of the others, also of idle ones."""
@@ -95,12 +104,13 @@ class WeightsProbes:
         for channel in self._channels():
             other = _worker_of(channel)
             is_recent = worker.probed_at - other.probed_at < MIN_INTERVAL_S
-            if other.lifecycle.identity.probe is not None and not is_recent:
+            if _may_expire(other.lifecycle) and not is_recent:
                 other.probe_due_at = min(other.probe_due_at, other.probed_at + RENEWAL_INTERVAL_S)
 
     def on_changed(self, worker: ExternalWorker) -> None:
         worker.probe_due_at = -math.inf
         worker.failed_probes = 0
+        worker.idle_retries = 0
 
     async def before_resume(self, channel: WorkerChannel) -> None:
         """Renew the expired probe of an idle worker. The streams of one failover share that."""
@@ -138,11 +148,13 @@ class WeightsProbes:
             if channel.may_be_paused:
                 worker.paused_at = clock.monotonic()
                 self.on_changed(worker)
-        if any(channel.generates for channel in channels):
-            for worker, channel in workers.items():
-                is_due = worker.probe_due_at <= clock.monotonic() or (len(workers) > 1 and _is_expired(channel))
-                if is_due and worker not in self._running and channel.lifecycle.serves and _is_awake(channel):
-                    self._running[worker] = asyncio.get_running_loop().create_task(self._probe(worker, channel))
+        has_traffic = any(channel.generates for channel in channels)
+        for worker, channel in workers.items():
+            is_due = worker.probe_due_at <= clock.monotonic() or (len(workers) > 1 and _is_expired(channel))
+            may_begin = worker not in self._running and channel.lifecycle.serves and _is_awake(channel)
+            if is_due and may_begin and (has_traffic or _may_retry_idle(worker)):
+                worker.idle_retries = max(0, worker.idle_retries - 1)
+                self._running[worker] = asyncio.get_running_loop().create_task(self._probe(worker, channel))
 
     async def _probe(self, worker: ExternalWorker, channel: WorkerChannel) -> None:
         began_at = worker.probed_at = clock.monotonic()
@@ -151,22 +163,23 @@ class WeightsProbes:
                 probe = await _take(worker, channel.http, channel.server, TIMEOUT_S, lambda: _is_awake(channel))
                 if _is_current(channel, began_at):
                     worker.probe_due_at = math.inf
+                    worker.idle_retries = 0
                     await self._record(channel.lifecycle, probe)
             await asyncio.sleep(MIN_INTERVAL_S)
         finally:
             del self._running[worker]
 
     async def _record(self, lifecycle: GroupLifecycle, probe: Probe | None) -> bool:
-        """Returns whether the probe replaces one that it does not equal."""
-        had_probe = lifecycle.identity.probe is not None
-        if had_probe:
+        """Returns whether the probe shows an update that no poll has shown."""
+        relies_on_probe = _may_expire(lifecycle)
+        if relies_on_probe:
             if lifecycle.identity.compare(WeightsIdentity(probe=probe)) is Match.EQUAL:
                 return False
             lifecycle.change_weights(lifecycle.identity.label)
         lifecycle.identity = replace(lifecycle.identity, probe=probe)
-        if had_probe:
+        if relies_on_probe:
             await self._on_change(lifecycle)
-        return had_probe
+        return relies_on_probe
 
 
 def _worker_of(channel: WorkerChannel) -> ExternalWorker:
@@ -184,10 +197,20 @@ def _is_awake(channel: WorkerChannel) -> bool:
     return not channel.may_be_paused and (channel.generates or not _may_sleep(channel.server))
 
 
+def _may_retry_idle(worker: ExternalWorker) -> bool:
+    """Not right after the join: a probe also times out in a pause, which only the next polls show."""
+    return worker.idle_retries > 0 and clock.monotonic() - worker.probed_at >= MIN_INTERVAL_S
+
+
+def _may_expire(lifecycle: GroupLifecycle) -> bool:
+    """Whether the worker has a probe, and only another one would show that its weights have changed."""
+    return lifecycle.identity.probe is not None and lifecycle.identity.files is None
+
+
 def _is_old(channel: WorkerChannel) -> bool:
     worker = _worker_of(channel)
     is_old = clock.monotonic() - worker.probed_at >= RENEWAL_INTERVAL_S
-    return is_old and channel.lifecycle.identity.probe is not None and not worker.failed_probes
+    return is_old and _may_expire(channel.lifecycle) and not worker.failed_probes
 
 
 def _is_expired(channel: WorkerChannel) -> bool:
