@@ -17,7 +17,7 @@ from sglang.srt.managers.io_struct import TokenizedGenerateReqInput as Tokenized
 from sglang.srt.sampling.sampling_params import SamplingParams  # noqa: E402
 
 from sglang_kevlar.config.plan import KevlarArgs, LaunchPlan  # noqa: E402
-from sglang_kevlar.core.adapter_holders import FleetAdapters
+from sglang_kevlar.core.adapter_holders import FleetAdapters  # noqa: E402
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle  # noqa: E402
 from sglang_kevlar.core.group_source import ChannelFullError, Place, QueuedChannel  # noqa: E402
 from sglang_kevlar.core.journal import Journal  # noqa: E402
