@@ -63,6 +63,7 @@ def tuned(models: Path, tmp_path: Path) -> Path:
 @contextmanager
 def routers(urls: Sequence[str], logs: Path, modes: Sequence[str] = ("relay", "token")) -> Iterator[list[Server]]:
     flags = ("--policy", "round_robin", "--model-id", "m", "--enable-metrics", "--hold-timeout", "300")
+    flags += ("--worker-admin-api-key", "k")
     # A forked process has imported prometheus_client for several processes, which relay mode does not expect.
     servers = (
         Server(None, logs / mode, "--router-mode", mode, *flags, behind=urls, cold=mode == "relay") for mode in modes
@@ -180,3 +181,24 @@ def test_our_own_server_keeps_its_epoch_through_an_update_and_its_weights_throug
         for router in both:
             assert generate(router).json()["meta_info"]["weight_version"] == "v2"
         wait_for(both, state="ready", weights_differ=False, epoch=1)
+
+
+def test_restarted_worker_gets_the_adapter_that_the_router_has_loaded(workers, models: Path, tmp_path: Path) -> None:
+    def is_on_both(status: dict[str, Any]) -> bool:
+        return status["adapters"]["fleet"]["groups"] == [0, 1]
+
+    def has_it(worker: SglangWorker) -> bool:
+        return "fleet" in {card["id"] for card in httpx.get(f"{worker.url}/v1/models", timeout=60).json()["data"]}
+
+    with routers([worker.url for worker in workers], tmp_path, ["relay"]) as (router,):
+        for _ in ("load", "replace"):
+            admin(router.url, "/load_lora_adapter", lora_name="fleet", lora_path=str(models / "lora"))
+            assert all(map(has_it, workers))
+        workers[0].stop()
+        workers[0].start()
+        workers[0].wait_ready()
+        eventually(lambda: has_it(workers[0]), 60)
+        router.wait(is_on_both, "the adapter on both workers")
+        assert statuses(router, 4, lora_path="fleet") == [200] * 4
+        admin(router.url, "/unload_lora_adapter", lora_name="fleet")
+        assert statuses(router, 4, lora_path="fleet") == [400] * 4 and not any(map(has_it, workers))
