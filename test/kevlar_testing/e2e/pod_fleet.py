@@ -105,10 +105,12 @@ def running_fleet(
 ) -> Iterator[PodFleet]:
     """Yields when each pod replicates its KV to a sibling, and serves in the router. ``env``: of the pods."""
     flags = ("--audit-share", "0", *pod_flags)  # an audit would prefill too
+    # A forked process has prometheus_client in its multiprocess mode, which a relay does not use.
+    is_cold = {"relay", "--enable-metrics"} <= {*router_flags}
     environment = {keys.ENVIRONMENT: keys.generate(), **env}
     with (
         running_siblings(count, model, folder, *flags, env=environment) as pods,
-        Server(None, folder / "router.log", *router_flags, behind=[pod.url for pod in pods]) as router,
+        Server(None, folder / "router.log", *router_flags, behind=[pod.url for pod in pods], cold=is_cold) as router,
     ):
         fleet = PodFleet(pods, router)
         fleet.wait_for_kv_holders()
