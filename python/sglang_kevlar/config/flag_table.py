@@ -382,6 +382,7 @@ class KevlarArgs(msgspec.Struct, frozen=True, kw_only=True):
             "A group that exceeds it is restarted, so set it above the duration of the slowest weight update.",
             flag_values.positive_seconds,
             remote="inherited",
+            relay_mode=True,
         ),
     ] = 600.0
     # See `weights.published`.
