@@ -298,7 +298,7 @@ async def test_truncated_response_does_not_look_complete(monkeypatch):
 async def test_stream_that_exceeds_the_transcript_budget_continues_but_cannot_resume(monkeypatch):
     monkeypatch.setattr(transcript, "BLOCK_BYTES", 256)
     async with worker(counting(50)) as a, worker(counting()) as b, router(a, b, **IN_ORDER) as ours:
-        ours.relay.settings.budget.total_bytes = 300
+        monkeypatch.setattr(transcript.TranscriptBudget, "total_bytes", 300)
         cut, whole = [await ours.ask("/generate", count_to(60)) for _ in range(2)]
         assert tokens_of(cut) == [*range(1, 51)] and "--relay-memory" in error_of(cut)["message"]
         assert tokens_of(whole) == [*range(1, 61)] and ours.relay.settings.budget.used_bytes == 0

@@ -93,7 +93,7 @@ async def test_drain_does_not_migrate_a_stream_whose_transcript_is_lost(monkeypa
         await write(chunk(token_event(51, 50, is_last=True) + b"data: [DONE]\n\n") + b"0\r\n\r\n")
 
     async with worker(counting(50, finish), **info) as old, worker(counting(), **info) as new, router(old) as ours:
-        ours.relay.settings.budget.total_bytes = 50
+        monkeypatch.setattr(transcript.TranscriptBudget, "total_bytes", 50)
         stream = await ours.begin("/generate", count_to(51)).until(lambda response: len(response.events) == 50)
         await ours.ask("/workers", {"url": new.url})
         await ours.until_serving(2)
