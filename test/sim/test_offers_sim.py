@@ -11,6 +11,8 @@ from kevlar_testing.fakes.frontend_fakes import tokenized
 from kevlar_testing.fakes.relay_world import INFO
 from kevlar_testing.sim import siblings_pod
 from kevlar_testing.sim.routed_pods import Client, RoutedFleet, play_routed
+from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.http_common.limits import Limits
 from sglang_kevlar.router.workers import monitor
 from sglang_kevlar.siblings.borrower import Borrower
 
@@ -56,6 +58,32 @@ def test_the_request_that_waits_leaves_a_full_pod_although_it_was_sent_first(mon
         await routed.router.core.undrain_group(1)
         await routed.finish()
         assert tries(clients) == [2] + [1] * PLACES and all(each.is_right for each in clients)
+
+    play_routed(scenario, pods=2)
+
+
+def test_the_requests_that_wait_for_a_slot_of_the_concurrency_limit_leave_for_a_free_pod(monkeypatch) -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        pod = routed.fleet.pods[0]
+        serve, slots = pod.serve, pod.actor.slots
+        slots.free = 2
+
+        async def endpoint(scope: dict[str, Any], *_: Any) -> None:
+            scope["outcome"] = await serve(scope["request"], headers=scope["headers"])
+
+        limits = Limits(endpoint, KevlarArgs(max_concurrent_requests=2), frozenset(), pod.actor.metrics, slots)
+
+        async def serve_within_limit(request: Any, headers: Any) -> Any:
+            scope = {"type": "http", "method": "POST", "path": "/generate", "headers": headers, "request": request}
+            await limits(scope, asyncio.Event().wait, None)
+            return scope["outcome"]
+
+        monkeypatch.setattr(pod, "serve", serve_within_limit)
+        clients = await fill_first_pod(routed, 5)
+        await routed.router.core.undrain_group(1)
+        await routed.finish()
+        assert tries(clients) == [1, 1, 2, 2, 2] and all(each.is_right for each in clients)
+        assert not slots.waiting_headers
 
     play_routed(scenario, pods=2)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Sequence
 
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.admission import HoldQueue
@@ -21,9 +22,11 @@ class RequestSlots:
         self.queue = HoldQueue(settings)
         #: by name in the queue: what `acquire` returns
         self._results: dict[str, asyncio.Future[bool | Failure]] = {}
+        #: by the same names: the request's HTTP headers
+        self.waiting_headers: dict[str, Sequence[tuple[bytes, bytes]]] = {}
         self._numbers = itertools.count()
 
-    async def acquire(self, priority: float) -> bool | Failure:
+    async def acquire(self, priority: float, headers: Sequence[tuple[bytes, bytes]] = ()) -> bool | Failure:
         """Wait for a slot. False: the queue is full, or a request of higher priority has displaced this one. A
         failure comes from `refuse_waiting`."""
         if self.free:
@@ -36,6 +39,7 @@ class RequestSlots:
         name = f"\0slot {next(self._numbers)}"
         result: asyncio.Future[bool | Failure] = asyncio.get_running_loop().create_future()
         self._results[name] = result
+        self.waiting_headers[name] = headers
         self.queue.hold(name, clock.monotonic(), redirected=False, priority=priority)
         self._events.held(name)
         try:
@@ -59,5 +63,6 @@ class RequestSlots:
 
     def _settle(self, name: str, result: bool | Failure) -> None:
         self.queue.remove(name)
+        del self.waiting_headers[name]
         self._events.gone(name)
         self._results.pop(name).set_result(result)

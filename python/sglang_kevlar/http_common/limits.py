@@ -56,7 +56,7 @@ class Limits:
             await self._slots.acquire(0)
         else:
             request = _QueuedRequest(receive)
-            if (full := await self._wait_for_slot(request)) is not None:
+            if (full := await self._wait_for_slot(scope, request)) is not None:
                 if not request.has_left:
                     self._metrics.refused(full.kind)
                     await refusal(scope, full)(scope, receive, send)
@@ -71,7 +71,7 @@ class Limits:
         path = scope["path"].removeprefix(scope.get("root_path", ""))
         return path in self._operators or path.startswith("/kevlar/")
 
-    async def _wait_for_slot(self, request: _QueuedRequest) -> Failure | None:
+    async def _wait_for_slot(self, scope: Scope, request: _QueuedRequest) -> Failure | None:
         """Returns the failure if the request is refused, the wait times out, or the client leaves."""
         args = self._args
         try:
@@ -79,7 +79,7 @@ class Limits:
                 priority = await self._priority_of(request)
                 watch = asyncio.create_task(request.watch(deadline))
                 try:
-                    result = await self._slots.acquire(priority)
+                    result = await self._slots.acquire(priority, scope["headers"])
                     if isinstance(result, Failure):
                         return result
                     if result:

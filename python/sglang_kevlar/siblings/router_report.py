@@ -6,7 +6,7 @@ import hashlib
 import secrets
 from collections import defaultdict
 from collections.abc import Callable
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from sglang_kevlar.core import clock
@@ -81,7 +81,9 @@ def offered_requests(failover: Failover[Any], has_lender: bool) -> list[str]:
     for request in filter(may_leave, dispatcher.in_flight.values()):
         waiting[request.call or request].append(request)
     whole = (parts[0] for parts in waiting.values() if len(parts) >= _count_parts(parts[0]))
-    return [attempt.name for attempt in islice(filter(None, map(_attempt_of, whole)), MAX_OFFERS)]
+    without_slot = map(RouterAttempt.of, failover.slots.waiting_headers.values())
+    attempts = filter(None, chain(map(_attempt_of, whole), without_slot))
+    return [attempt.name for attempt in islice(attempts, MAX_OFFERS)]
 
 
 def _count_parts(request: InFlight) -> int:
