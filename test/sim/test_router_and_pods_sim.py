@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 
-from kevlar_testing.fakes.relay_world import eventually
+from kevlar_testing.fakes.relay_world import eventually, tokens_of
 from kevlar_testing.sim import routed_faults
 from kevlar_testing.sim.controllers_replica import Poison
 from kevlar_testing.sim.routed_pods import Client, RoutedFleet, play_routed
 from kevlar_testing.sim.seeds import assert_bug_is_detected
 from kevlar_testing.sim.siblings_pod import Pod
+from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import rebalance
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.pod_protocol.request_report import ATTEMPT_HEADER, FrontendRequests
@@ -24,6 +25,7 @@ from sglang_kevlar.siblings.borrower import Borrower
 pytestmark = pytest.mark.gate
 slow = pytest.mark.slow
 
+MAX_REDIRECTS = KevlarArgs().max_redirects
 IN_PREFILL = Poison("aborts", from_length=None)
 HANGS_PREFILL = Poison("hangs", from_length=None)
 POISONS = [
@@ -106,11 +108,35 @@ def test_poison_takes_down_two_of_12_pods(poison: Poison, is_stream: bool) -> No
 
 
 @slow
-@streamed_or_not
-def test_poison_that_ends_whole_containers_takes_down_three_pods(is_stream: bool) -> None:
+@pytest.mark.parametrize(
+    ("poison", "is_stream", "victims"),
+    [
+        pytest.param(IN_PREFILL, True, 3, id="in the prefill of a stream"),
+        pytest.param(IN_PREFILL, False, 3, id="in a prefill"),
+        pytest.param(Poison("aborts", survives=40), False, 3, id="before the response"),
+        pytest.param(Poison("aborts"), True, 4, id="soon after each resume"),
+        pytest.param(Poison("aborts", survives=40), True, MAX_REDIRECTS + 1, id="long after each resume"),
+    ],
+)
+def test_poison_that_ends_whole_containers_is_bounded(poison: Poison, is_stream: bool, victims: int) -> None:
     async def scenario(routed: RoutedFleet) -> None:
         routed.fleet.containers_die_whole = True
-        assert len({*(await poison_under_load(routed, IN_PREFILL, is_stream)).victims}) <= 3
+        assert len({*(await poison_under_load(routed, poison, is_stream)).victims}) <= victims
+
+    play_routed(scenario, pods=12)
+
+
+@slow
+def test_an_innocent_stream_survives_the_loss_of_its_pod_after_every_40_tokens() -> None:
+    """The router sees the same as with poison that ends containers, so a lower bound for that would end this stream."""
+
+    async def scenario(routed: RoutedFleet) -> None:
+        client = routed.ask(40 * (MAX_REDIRECTS + 1))
+        for tokens in range(40, client.tokens, 40):
+            await routed.fleet.until(lambda due=tokens: len(tokens_of(client.exchange)) >= due, "the stream goes on")
+            client.sent_to[-1].exit()
+        await routed.finish()
+        assert client.is_right and len(client.sent_to) == MAX_REDIRECTS + 1
 
     play_routed(scenario, pods=12)
 
