@@ -57,11 +57,18 @@ def test_requests_resume_exactly_without_the_overlap_schedule(models: Path) -> N
 WAITS = ("slots_are_not_kept", "rows_are_not_kept", "copies_run_beside_passes", "writes_are_not_waited_for")
 
 
-@pytest.mark.parametrize("fault", [*WAITS, pytest.param("uploads_are_not_waited_for", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("fault", WAITS)
 def test_a_missing_stream_sync_is_reported_with_its_source_file(models: Path, fault: str) -> None:
     result = on_simulated_gpu("migrated_requests", str(models / "llama-bf16"), fault)
     assert "and nothing orders them" in result["unordered"]
     assert "replication/pool_rows.py" in result["unordered"]
+
+
+@pytest.mark.slow
+def test_an_upload_that_is_not_waited_for_changes_responses(models: Path) -> None:
+    """The simulated GPU runs an operation only when another waits for it, so it sees no race here."""
+    result = on_simulated_gpu("migrated_requests", str(models / "llama-bf16"), "uploads_are_not_waited_for")
+    assert result["exact"] < result["moved"], result
 
 
 def test_a_missing_wait_for_slot_indices_is_found(models: Path) -> None:

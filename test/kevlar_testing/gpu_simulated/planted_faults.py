@@ -125,6 +125,7 @@ FAULTS: dict[str, Callable[[], None]] = {
         copies_run_beside_passes,
         copies_are_read_too_early,
         writes_are_not_waited_for,
+        uploads_are_not_waited_for,
         checkpoints_are_copied_beside_passes,
         checkpoints_are_read_too_early,
         numbers_are_not_compared,
