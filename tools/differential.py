@@ -89,6 +89,7 @@ _GENERATE: list[Json] = [
     {"return_logprob": True, "logprob_start_len": 0, "token_ids_logprob": [5]},
     {"return_prompt_token_ids": True},
     {"return_hidden_states": True},
+    {"lora_path": "unknown"},
     {"priority": 1},
     {"cache_salt": "a"},
     {"log_metrics": False},
@@ -165,13 +166,11 @@ def catalogue(worker: str) -> Iterator[Request]:
     openai = {"model": model, "temperature": 0, "max_tokens": 8}
     sampled = [*_SAMPLING, *({**each, "seed": 1} for each in seeded), *_OPENAI]
     native = [*_SAMPLING, *({**each, "sampling_seed": 1} for each in seeded), {"json_schema": json.dumps(_SCHEMA)}]
-    # A router leaves the worker's other adapters out of its refusal.
-    unknown_adapter = [] if info.get("enable_lora") else [{"lora_path": "unknown"}]
     ollama = {"model": model, "options": {"temperature": 0, "num_predict": 8}}
     routes: dict[str, tuple[Json, list[Json]]] = {
         "/generate": (
             {"text": _PROMPT, "sampling_params": greedy},
-            [*({"sampling_params": greedy | each} for each in native), *_GENERATE, *unknown_adapter],
+            [*({"sampling_params": greedy | each} for each in native), *_GENERATE],
         ),
         "/v1/completions": ({**openai, "prompt": _PROMPT}, [*sampled, *_COMPLETIONS]),
         "/v1/chat/completions": ({**openai, "messages": _MESSAGES}, [*sampled, *_CHAT, *extreme]),
@@ -278,7 +277,10 @@ def compare(worker: str, router: str, requests: Iterable[Request]) -> list[str]:
     found = []
     for request in requests:
         ask(worker, request)  # so that both of the next two find its prompt cached
-        if lines := list(differences(ask(worker, request), ask(router, request))):
+        responses = [ask(worker, request), ask(router, request)]
+        if "All loaded adapters" in str(responses[0]):  # the router words this refusal itself, without that list
+            responses = [{"status": each["status"], "refuses": "never been loaded" in str(each)} for each in responses]
+        if lines := list(differences(*responses)):
             found.append("\n    ".join([str(request), *lines[:5]]))
     return found
 

@@ -131,7 +131,7 @@ ABORTS = partial(bad_request, poison=Poison("aborts", 30), bound=4)
             PoisonDetector, "is_unexplained", lambda *_: True, poison_episode, "switched off", id="hasty safe mode"
         ),
         pytest.param(slow_groups, "_leavers", list, expensive_episode, "apart", id="all streams leave"),
-        pytest.param(SavedDrains, "restore", lambda _: None, corruption_episode, "known to be", id="lost drain"),
+        pytest.param(SavedDrains, "restore", lambda _: None, corruption_episode, "drain has ended", id="lost drain"),
         pytest.param(
             AuditMemory, "save", lambda *_: None, corruption_episode, "corrupt replica|known to be", id="lost answer"
         ),

@@ -101,10 +101,12 @@ class ControllersWorld(World):
     async def crash_frontend(self) -> None:
         """Its requests end with it. The next frontend finds the groups as they are."""
         running = [known.id for known in self.known if known.lifecycle.is_ready]
+        drains = [set(known.drains) for known in self.known]
         self.actor.close()
         self.actor.hooks.clear()
         self.wanted.clear()
         self._start_frontend(self.loop, self.args)
+        assert [set(known.drains) for known in self.known] == drains, "a drain has ended with its frontend"
         self.actor.spawn(self.watched(self.actor.run()))
         for group in running:
             self._announce(group)
