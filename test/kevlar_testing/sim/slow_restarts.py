@@ -44,10 +44,10 @@ class Clients:
         w.actor.events.gone = self._on_gone(w.actor.events.gone)
 
     def _on_refused(self, record: Callable[..., None]) -> Callable[..., None]:
-        return lambda rid, kind, why: (record(rid, kind, why), self._ends.pop(rid).set_result(kind))
+        return lambda rid, kind, why: (self._ends.pop(rid).set_result(kind), record(rid, kind, why))
 
-    def _on_gone(self, record: Callable[[str], None]) -> Callable[[str], None]:
-        return lambda rid, **how: (record(rid, **how), rid in self._ends and self._ends.pop(rid).set_result(""))
+    def _on_gone(self, record: Callable[..., None]) -> Callable[..., None]:
+        return lambda rid, *how: (record(rid, *how), rid in self._ends and self._ends.pop(rid).set_result(""))
 
     def start(self, tokens: int, prompt: int | None = None) -> None:
         self._tasks.append(asyncio.ensure_future(self._ask_ordinary(tokens, prompt or self._w.random.choice(PROMPTS))))
