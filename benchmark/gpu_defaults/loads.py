@@ -54,7 +54,7 @@ class Timing(NamedTuple):
     total_s: float
     ttft_s: float
     itl_s: float
-    #: the mean share of the running requests' KV that was replicated
+    #: the mean share of the running requests' KV that was replicated, once every stream has had its first token
     coverage: float | None
 
 
@@ -68,6 +68,8 @@ async def time_load(url: str, bodies: Sequence[dict[str, Any]], streams: int, co
             await request.run(session, url)
 
     async def sample_coverage() -> None:
+        while not all(request.times for request in requests[:streams]):
+            await asyncio.sleep(0.1)
         while True:
             await asyncio.sleep(0.5)
             if (sample := await asyncio.to_thread(coverage)) is not None:
