@@ -24,7 +24,8 @@ class Frontend:
 
     def __init__(self, run_dir: Path, number: int = 0) -> None:
         self.known: dict[int, KnownGroup] = {0: KnownGroup(0, "active", ARGS)}
-        source: Any = SimpleNamespace(table=SimpleNamespace(groups=self.known), kill=lambda *_: None, is_borrowed=False)
+        table = SimpleNamespace(groups=self.known)
+        source: Any = SimpleNamespace(table=table, kill=lambda *_: None, is_borrowed=False, adapters=None)
         groups = WorkerGroups([source])
         self.admin = GroupAdmin(SimpleNamespace(worker_groups=groups, route=lambda: None), None, None)
         self.saved = SavedDrains(Paths(str(run_dir), number), groups)
