@@ -53,7 +53,7 @@ def test_router_and_siblings_together_are_no_worse_than_either(story: str, seed:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("story", routed_faults.STORIES, ids=lambda story: story.__name__)
 def test_router_and_siblings_together_are_no_worse_with_further_seeds(story: routed_faults.Story) -> None:
-    for seed in range(24):
+    for seed in range(36):
         print(f"seed {seed}")
         routed_faults.simulate(story, seed)
 

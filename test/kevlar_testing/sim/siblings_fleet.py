@@ -310,6 +310,7 @@ class Fleet:
         await self.until(lambda: all(task.done() for task in self._clients.values()), "all requests end")
         await asyncio.sleep(self.pods[0].args.lease + REACTION_S)
         await self.until(lambda: not any(pod.replica and not pod.is_healthy for pod in self.alive()), "stalls end")
+        await self.until(lambda: not any(pod.runs_canary for pod in self.alive() if pod.has_started), "canaries end")
         await asyncio.sleep(REACTION_S)
         for pod in self.alive():
             if pod.has_started:

@@ -343,6 +343,11 @@ class Pod(ControllersWorld):
             response.outcome.fail(DISCONNECTED)
             self._end_copy(rid)
 
+    @property
+    def runs_canary(self) -> bool:
+        """A canary decodes as far as its suspect did, and so may outlast all clients."""
+        return self.replica is not None and any("canary" in job.message.rid for job in self.replica.running)
+
     def check_is_idle(self) -> None:
         check, actor, replica = self.fleet.check, self.actor, self.replica
         check_invariants(actor.journal)
