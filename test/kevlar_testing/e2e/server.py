@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import json
 import os
 import re
@@ -229,8 +230,8 @@ class Server:
         with contextlib.suppress(OSError):
             command = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
             environment = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-            port = f"{self.port}".encode()
-            return port in command or f"KEVLAR_TEST_SERVER={self.port}".encode() in environment
+            has_port = (b"--port", b"%d" % self.port) in itertools.pairwise(command)
+            return has_port or f"KEVLAR_TEST_SERVER={self.port}".encode() in environment
         return False
 
     def stop(self, sig: int = signal.SIGTERM, timeout: float = 60.0) -> int:
