@@ -324,7 +324,7 @@ def test_no_response_has_other_files_and_no_stream_of_an_unchanged_adapter_fails
         has_lost_router = each.router is killed_router and each.error.startswith(("Connect", "Read", "RemoteProtocol"))
         may_fail = has_lost_router or None in seeds or (len(seeds) > 1 and bool(received))
         if received not in ([output[: len(received)] for output in expected] if each.error else expected):
-            problems.append(f"{each.name} had none of the files {seeds}, in {each.router.log}")
+            problems.append(f"{each.name} with the files {seeds}, in {each.router.log}: {received}, not {expected}")
         if (each.error and not may_fail) or is_marked(each.events):
             problems.append(f"{each.name} with the files {seeds}, in {each.router.log}: {each.error or 'marked'}")
     print(f"{len(traffic.responses)} requests, of which {sum(not each.error for each in traffic.responses)} completed")

@@ -17,7 +17,7 @@ from sglang_kevlar.pod_protocol.adapter_report import AdapterChange, AdapterRepo
 #: So many of a worker's adapters are remembered although it no longer lists them.
 MAX_UNLISTED_ADAPTERS = 10_000
 
-#: how SGLang's errors go on to name all adapters of a worker
+#: the end of SGLang's errors, which lists all adapters of a worker
 _LIST_OF_ADAPTERS = re.compile(r"\s*(?:All loaded adapters|Loaded adapters|LoRA registry is):.*", re.DOTALL)
 
 WorkerT = TypeVar("WorkerT")
