@@ -147,8 +147,13 @@ def unequal(mine: Mapping[str, object], theirs: Mapping[str, object]) -> list[st
     return [name for name in {**mine, **theirs} if name not in mine or name not in theirs or mine[name] != theirs[name]]
 
 
+def is_secret(name: str) -> bool:
+    """Whether a value of `Configuration` may hold a key or credentials."""
+    return name.startswith(SECRETS) or f"--{name.replace('_', '-')}" in secret_flags.OPTIONS
+
+
 def _both(name: str, mine: Mapping[str, object], theirs: Mapping[str, object]) -> str:
-    if name.startswith(SECRETS) or f"--{name.replace('_', '-')}" in secret_flags.OPTIONS:
+    if is_secret(name):
         return f"{name}: differs (its values are secret)"  # both hosts log this text
     here, there = (repr(values[name]) if name in values else "not set" for values in (mine, theirs))
     return f"{name}: {here} here, {there} there"

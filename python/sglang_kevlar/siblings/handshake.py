@@ -18,7 +18,7 @@ from typing import TypeVar
 import msgspec
 from msgspec.msgpack import Decoder
 
-from sglang_kevlar.config.configuration import MAX_TEXT, SECRETS, Configuration
+from sglang_kevlar.config.configuration import MAX_TEXT, Configuration, Flags, is_secret
 from sglang_kevlar.siblings.connection import Authenticator, Connection, LinkClosedError, LinkError
 from sglang_kevlar.siblings.locations import Location
 from sglang_kevlar.siblings.protocol import (
@@ -129,11 +129,14 @@ def _differences(borrower: Configuration, lender: Configuration) -> list[str]:
 
 def _without_secrets(configuration: Configuration) -> Configuration:
     """Without TLS a link is not encrypted, and a refusal repeats the values that differ."""
-    return msgspec.structs.replace(configuration, other=dict(_hashing_secrets(configuration.other)))
+    flags = configuration.flags
+    if flags is not None:
+        flags = Flags(given=_hashing_secrets(flags.given), agreed=_hashing_secrets(flags.agreed))
+    return msgspec.structs.replace(configuration, other=_hashing_secrets(configuration.other), flags=flags)
 
 
-def _hashing_secrets(values: Mapping[str, str]) -> Mapping[str, str]:
+def _hashing_secrets(values: Mapping[str, str]) -> dict[str, str]:
     return {
-        name: hashlib.sha256(value.encode()).hexdigest()[:8] if name.startswith(SECRETS) else value
+        name: hashlib.sha256(value.encode()).hexdigest()[:8] if is_secret(name) else value
         for name, value in values.items()
     }

@@ -89,12 +89,15 @@ async def wiretap(port: int, seen: bytearray):
 
 
 @pytest.mark.io
-async def test_siblings_of_two_versions_exchange_messages_without_showing_a_secret() -> None:
+@pytest.mark.parametrize(
+    "flag", ["watermark_key", "hicache_storage_backend_extra_config", "unified_cache_external_linker_config"]
+)
+async def test_siblings_of_two_versions_exchange_messages_without_showing_a_secret(flag: str) -> None:
     seen, large = bytearray(), Request(1, "a", "", bytes(8 << 20))
     async with (
-        lending(identity("lender", version="2", watermark_key="0badc0de")) as lender,
+        lending(identity("lender", version="2", **{flag: "0badc0de"})) as lender,
         wiretap(lender.port, seen) as port,
-        borrowing(identity("borrower", watermark_key="0badc0de"), port) as end,
+        borrowing(identity("borrower", **{flag: "0badc0de"}), port) as end,
     ):
         assert [await end.next(), await end.next()] == ["lender:30000", Offer(tokens=7)]
         for message in (large, DiscardKv(), Cancel("a")):
