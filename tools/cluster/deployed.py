@@ -26,7 +26,7 @@ MANIFESTS = Path(__file__).parent / "manifests"
 CHART = ROOT / "docker/helm/sglang-kevlar"
 VALUES = Path(__file__).parent / "values"
 #: Helm releases -> their file in VALUES. No release is named `kevlar`, so that a hard-coded name in the chart fails.
-RELEASES = {"tiny": "server.yaml", "relay": "router.yaml"}
+RELEASES = {"tiny": "server.yaml", "relay": "router.yaml", "fleet": "siblings.yaml"}
 #: the workers of the release `relay`
 SGLANG_SERVERS = MANIFESTS / "router/servers.yaml"
 #: the Secrets that the plain manifests need, and their entries
@@ -75,6 +75,11 @@ class Deployed:
     def helm(self, *arguments: object) -> str:
         return run(*self._cluster.plane.client_line("helm"), *arguments)
 
+    def install(self, release: str, tag: str, *flags: str, chart: Path = CHART) -> None:
+        """Install or upgrade one of RELEASES, with this image and these flags of Helm."""
+        values = VALUES / RELEASES[release]
+        self.helm("upgrade", "--install", release, chart, "-f", values, f"--set=image.tag={tag}", *flags)
+
     def remove(self, name: str) -> None:
         """``name``: a folder in MANIFESTS, or one of RELEASES."""
         if name in RELEASES:
@@ -89,7 +94,7 @@ class Deployed:
         if name not in RELEASES:
             self.kubectl("apply", "-k", MANIFESTS / name)
         elif name not in self.helm("list", "--short").split():
-            self.helm("install", name, CHART, "-f", VALUES / RELEASES[name], f"--set=image.tag={manifest_tag()}")
+            self.install(name, manifest_tag())
         if wait:
             self.wait()
 

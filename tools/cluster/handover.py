@@ -1,4 +1,4 @@
-"""The siblings and routers of the chart go through deletions of pods, drains of nodes and a rolling update.
+"""A release of the chart with ``mode: siblings`` goes through deletions of pods, drains of nodes and an upgrade.
 
 The long responses last at least two minutes, and a pod has 30 s after its deletion. Clients use the routers' Service,
 and retry nothing. Besides the responses, the routers' records are checked: each end of a pod must count as planned.
@@ -6,65 +6,46 @@ and retry nothing. Besides the responses, the routers' records are checked: each
 
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter
 from typing import Any
 
-import yaml
 from deployed import Deployed, Streams
-from images import manifest_tag
-from siblings import DEPLOYMENT, MANIFEST, NAME, use_tiny_model, wait_for
+from images import NEXT, manifest_tag
+from siblings import pace, wait_for
 from whole_cluster import Cluster
 
-ROUTER = "kevlar-router"
-PODS = 4
-GRACE_PERIOD_S = 30
+RELEASE = "fleet"
+NAME = f"{RELEASE}-llm"
+ROUTER = f"{RELEASE}-router"
 #: A paced step then takes over 0.2 s, so the eight long responses last over two minutes.
 SLOWDOWN = 6
+PACED = f"--set-json=groups.extraEnv={json.dumps([pace(SLOWDOWN)])}"
 CLIENTS = ("--streams=40", "--shortest=600", "--longest=650")
 #: the kinds of failover that are no failure
 PLANNED = {"left", "operator"}
-
-
-def adapt(manifests: str, router_tag: str, pod_tag: str) -> dict[tuple[str, str], dict[str, Any]]:
-    """The objects of the rendered Kustomization, by kind and name, with paced engines and these images."""
-    objects = {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(manifests)}
-    use_tiny_model(objects["Deployment", NAME], SLOWDOWN)
-    (pod,), (router,) = (
-        objects["Deployment", name]["spec"]["template"]["spec"]["containers"] for name in (NAME, ROUTER)
-    )
-    pod["image"] = f"sglang-kevlar:{pod_tag}"
-    pod["args"] = [flag.replace("--device=cuda", "--device=cpu") for flag in pod["args"]]
-    pod["args"].append("--incremental-streaming-output")  # for exact counts in each event
-    router["image"] = f"sglang-kevlar:{router_tag}"
-    router["args"].append("--router-mode=relay")  # this image has SGLang
-    router["resources"]["requests"]["cpu"] = "100m"
-    return objects
 
 
 class _Fleet:
     def __init__(self, cluster: Cluster) -> None:
         self._deployed = Deployed(cluster)
         self._kubectl = cluster.kubectl
-        self._manifests = self._kubectl("kustomize", MANIFEST.parent)
         #: the routers' failovers so far, by router, group and time; their histories are short
         self._failovers: dict[tuple[str, int, str], dict[str, Any]] = {}
         #: the longest time from a deletion until its pods were gone
         self.slowest_exit_s = 0.0
 
     def deploy(self) -> None:
-        objects = adapt(self._manifests, manifest_tag(), manifest_tag())
-        pods = objects["Deployment", NAME]["spec"]
-        pods["replicas"] = PODS
-        pods["template"]["spec"]["terminationGracePeriodSeconds"] = GRACE_PERIOD_S
-        self._kubectl("apply", "-f", "-", given=yaml.safe_dump_all(objects.values()))
+        self._deployed.install(RELEASE, manifest_tag(), PACED)
         self._wait_until_whole()
+        self._deployed.helm("test", RELEASE)
 
     def remove(self) -> None:
-        self._kubectl("delete", "--cascade=foreground", "-f", "-", given=self._manifests)
+        self._deployed.remove(RELEASE)
 
     def clients(self) -> Streams:
-        return self._deployed.streams(ROUTER, NAME, "handover-streams", CLIENTS)
+        return self._deployed.streams(ROUTER, RELEASE, "handover-streams", CLIENTS)
 
     def delete_pods(self, count: int) -> None:
         """The busiest pod goes, and every other time the holder of its KV goes with it."""
@@ -92,8 +73,9 @@ class _Fleet:
             self._wait_until_whole()
 
     def update(self) -> None:
-        old = self._pods()
-        self._kubectl("rollout", "restart", DEPLOYMENT)
+        """Change the image, which replaces the pods and the routers at the same time."""
+        old = [*self._pods(), *self._deployed.pods(f"app={ROUTER}")]
+        self._deployed.install(RELEASE, NEXT, PACED)
         self._wait_until_whole()
         wait_for("the old pods to exit", lambda: not self._kubectl("get", "pods", "--ignore-not-found", *old))
 

@@ -5,21 +5,38 @@ Each side brings its own code, chart and manifests. The engines are paced, and c
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import Any
 
-import handover
 import images
 import yaml
-from deployed import CHART, RELEASES, ROLLOUT_TIMEOUT_S, VALUES, Deployed, Streams
+from deployed import CHART, ROLLOUT_TIMEOUT_S, Deployed, Streams
+from handover import PACED, SLOWDOWN
 from images import EARLIER, EARLIER_DROP_IN, ROOT, manifest_tag
-from siblings import MANIFEST, NAME, pace, wait_for
+from siblings import MANIFEST, NAME, use_tiny_model, wait_for
 from whole_cluster import FOLDER, Cluster
 
 RELEASE = "tiny"
+ROUTER = "kevlar-router"
 CLIENTS = ("--streams=20", "--longest=200")
+
+
+def _adapt(manifests: str, router_tag: str, pod_tag: str) -> dict[tuple[str, str], dict[str, Any]]:
+    """The objects of the rendered Kustomization, by kind and name, with paced engines and these images."""
+    objects = {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(manifests)}
+    use_tiny_model(objects["Deployment", NAME], SLOWDOWN)
+    (pod,), (router,) = (
+        objects["Deployment", name]["spec"]["template"]["spec"]["containers"] for name in (NAME, ROUTER)
+    )
+    pod["image"] = f"sglang-kevlar:{pod_tag}"
+    pod["args"] = [flag.replace("--device=cuda", "--device=cpu") for flag in pod["args"]]
+    pod["args"].append("--incremental-streaming-output")  # for exact counts in each event
+    router["image"] = f"sglang-kevlar:{router_tag}"
+    router["args"].append("--router-mode=relay")  # this image has SGLang
+    router["resources"]["requests"]["cpu"] = "100m"
+    return objects
 
 
 def _upgrade(deployed: Deployed, what: str, clients: Streams, labels: str, apply: Callable[[], object]) -> bool:
@@ -39,16 +56,12 @@ def _upgrade(deployed: Deployed, what: str, clients: Streams, labels: str, apply
 
 
 def _upgrade_chart(deployed: Deployed, earlier: Path) -> bool:
-    def install(chart: Path, tag: str) -> None:
-        paced = f"--set-json=groups.extraEnv={json.dumps([pace(handover.SLOWDOWN)])}"
-        values = VALUES / RELEASES[RELEASE]
-        deployed.helm("upgrade", "--install", RELEASE, chart, "-f", values, paced, f"--set=image.tag={tag}")
-
     deployed.remove(RELEASE)
-    install(earlier / CHART.relative_to(ROOT), EARLIER)
+    deployed.install(RELEASE, EARLIER, PACED, chart=earlier / CHART.relative_to(ROOT))
     deployed.wait()
     clients = deployed.streams(RELEASE, RELEASE, "chart-streams", CLIENTS)
-    if not _upgrade(deployed, "the chart", clients, f"app={RELEASE}", lambda: install(CHART, manifest_tag())):
+    upgrade = partial(deployed.install, RELEASE, manifest_tag(), PACED)
+    if not _upgrade(deployed, "the chart", clients, f"app={RELEASE}", upgrade):
         return False
     deployed.helm("test", RELEASE)
     deployed.remove(RELEASE)
@@ -59,15 +72,15 @@ def _upgrade_pods_and_routers(deployed: Deployed, earlier: Path) -> bool:
     """The routers go first, because only new ones send the key that new pods require."""
 
     def apply(folder: Path, router_tag: str, pod_tag: str, prefix: str = "") -> None:
-        objects = handover.adapt(deployed.kubectl("kustomize", folder), router_tag, pod_tag)
+        objects = _adapt(deployed.kubectl("kustomize", folder), router_tag, pod_tag)
         chosen = [each for (_, name), each in objects.items() if name.startswith(prefix)]
         deployed.kubectl("apply", "-f", "-", given=yaml.safe_dump_all(chosen))
 
     current = MANIFEST.parent
     apply(earlier / current.relative_to(ROOT), EARLIER, EARLIER_DROP_IN)
     deployed.wait()
-    for name in (handover.ROUTER, NAME):
-        clients = deployed.streams(handover.ROUTER, NAME, "router-streams", CLIENTS)
+    for name in (ROUTER, NAME):
+        clients = deployed.streams(ROUTER, NAME, "router-streams", CLIENTS)
         upgrade = partial(apply, current, manifest_tag(), manifest_tag(), name)
         if not _upgrade(deployed, name, clients, f"app={name}", upgrade):
             return False
