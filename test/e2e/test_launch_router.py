@@ -56,7 +56,7 @@ def test_requests_that_the_router_cannot_handle_are_relayed_to_a_worker(
     servers: list[SglangWorker], tmp_path: Path
 ) -> None:
     plain = servers[1]
-    two = ("--tokenizer-worker-num", "2")  # both processes serve, and the status aggregates them
+    two = ("--tokenizer-worker-num", "2")  # a router accepts this flag, and starts one frontend
     with Server(None, tmp_path / "log", *two, behind=[plain.url], env={BROKEN: "knows_no_qwen_tools"}) as router:
         with httpx.Client(timeout=120) as client:
             for body in (CHAT, {**CHAT, "tools": TOOLS}, {**CHAT, "stream": True}):

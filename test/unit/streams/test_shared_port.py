@@ -464,6 +464,7 @@ async def test_frontends_of_one_launch_replicate_their_stream_records(tmp_path: 
         (4, 1, {"enable_http2": True}, {}),
         (4, 1, {"batch_notify_size": 1}, {}),
         (4, 1, {}, {"listen": "127.0.0.1:1"}),
+        (4, 1, {}, {"worker_groups": 0}),
     ],
 )
 def test_frontend_count_is_capped_or_falls_back_to_one(

@@ -46,8 +46,8 @@ class TokenModePlugin(ServerPlugin):
             request_ids.install(app)
         probe_paths.install(app, probe_paths.ROUTER_ALIASES)
         metrics = self._frontend.metrics
-        # A scrape reaches one of several frontends, which would show only its own counts.
-        if isinstance(metrics, PrometheusMetrics) and self._frontend.manager.others is None:
+        if isinstance(metrics, PrometheusMetrics):
+            # A router has one frontend (`config.frontend_count`), so this process has all counts.
             client_metrics = ClientMetrics(self._frontend.failover.outputs.stalls.latency)
             metrics.collectors.append(client_metrics.collect)
             app.user_middleware.insert(0, Middleware(CountResponses, metrics=client_metrics))
