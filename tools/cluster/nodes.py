@@ -22,8 +22,8 @@ GATEWAY = "10.42.0.1"
 CONTROL_GROUPS = Path("/sys/fs/cgroup")
 #: One group among tasks outside of groups would get the share of one of them.
 CPU_SHARES = 6 * 1024
-#: which containerd does not need
-SNAPSHOTTERS = ("aufs", "btrfs", "devmapper", "zfs")
+#: which containerd does not need: `native` copies an image, and mounts no file system for it
+SNAPSHOTTERS = ("aufs", "btrfs", "devmapper", "overlayfs", "zfs")
 #: The kubelet writes these for the whole machine. It leaves alone what already reads so, and a node's files read so.
 TUNABLES = {
     "vm/overcommit_memory": "1",
@@ -108,7 +108,7 @@ class Node:
         self._services.start(f"{self.name}-proxy", *here, TOOLS / "kube-proxy", f"--config={self.folder}/proxy.json")
 
     def load(self, image: Path) -> None:
-        run(*self._containerd, "images", "import", image)
+        run(*self._containerd, "images", "import", "--snapshotter=native", image)
 
     def stop(self) -> None:
         """Simulate a power loss: no process shuts down gracefully."""
@@ -226,6 +226,7 @@ disabled_plugins = {json.dumps([f"io.containerd.snapshotter.v1.{name}" for name 
     conf_dir = "{home}/cni"
   [{cri}.containerd]
     default_runtime_name = "runc"
+    snapshotter = "native"
     [{cri}.containerd.runtimes.runc]
       runtime_type = "io.containerd.runc.v2"
       base_runtime_spec = "{home}/container.json"

@@ -45,7 +45,7 @@ def use_tiny_model(deployment: dict[str, Any], slowdown: int = 3) -> None:
     container["image"] = f"sglang-kevlar:{DROP_IN}"
     container["args"] += FLAGS
     container["env"].append(pace(slowdown))
-    del container["resources"]
+    container["resources"] = {"requests": {"memory": "1Gi"}, "limits": {"memory": "3Gi"}}
 
 
 class _Fleet:

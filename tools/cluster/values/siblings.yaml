@@ -9,7 +9,7 @@ groups:
   replicas: 4
   # The nodes only pretend to have GPUs. As on a GPU, there is no warm standby.
   extraArgs: [--device=cpu, --next-epoch=off]
-  resources: {requests: {cpu: 200m, memory: 1Gi}, limits: null}
+  resources: {requests: {cpu: 200m, memory: 1Gi}, limits: {memory: 3Gi}}
   # Shorter than the long responses, so a pod that does not hand them over loses them.
   podSpec: {terminationGracePeriodSeconds: 30}
 router:
