@@ -163,11 +163,14 @@ class Deployed:
 
     def workers_of(self, router: str) -> list[dict[str, Any]]:
         """Return what the router in this pod lists at ``/workers``."""
-        return self.ask(router, "/workers")["workers"]
+        return self._ask(router, "/workers", "SGLANG_KEVLAR_ADMIN_API_KEY")["workers"]
 
-    def ask(self, pod: str, path: str) -> Any:
+    def status(self, pod: str) -> dict[str, Any]:
+        return self._ask(pod, "/kevlar/status", "SGLANG_KEVLAR_API_KEY")
+
+    def _ask(self, pod: str, path: str, key_variable: str) -> Any:
         """Return the JSON of a route of the server in this pod."""
-        ask = f'wget -qO- --header="Authorization: Bearer $SGLANG_KEVLAR_ADMIN_API_KEY" http://127.0.0.1:30000{path}'
+        ask = f'wget -qO- --header="Authorization: Bearer ${key_variable}" http://127.0.0.1:30000{path}'
         return json.loads(self.kubectl("exec", pod, "--", "/busybox", "sh", "-c", ask))
 
     def streams(self, service: str, name: str, folder: str = "streams", flags: Sequence[str] = ()) -> Streams:

@@ -51,7 +51,7 @@ class _Fleet:
         """The busiest pod goes, and every other time the holder of its KV goes with it."""
         deleted = 0
         while deleted < count:
-            statuses = {pod: self._deployed.ask(pod, "/kevlar/status") for pod in self._pods()}
+            statuses = {pod: self._deployed.status(pod) for pod in self._pods()}
             busiest = max(statuses, key=lambda pod: statuses[pod]["groups"][0]["running"])
             victims = [busiest]
             if deleted % 3 and deleted + 1 < count:
@@ -85,12 +85,12 @@ class _Fleet:
 
     def _note_failovers(self) -> None:
         for router in self._deployed.pods(f"app={ROUTER}"):
-            for failover in self._deployed.ask(router, "/kevlar/status")["failovers"]:
+            for failover in self._deployed.status(router)["failovers"]:
                 self._failovers[router, failover["group"], failover["at"]] = failover
 
     def _wait_until_whole(self) -> None:
         def has_holder(pod: str) -> bool:
-            return bool(_holders(self._deployed.ask(pod, "/kevlar/status")))
+            return bool(_holders(self._deployed.status(pod)))
 
         self._deployed.wait()
         wait_for("each pod to have a holder", lambda: all(map(has_holder, self._pods())))
