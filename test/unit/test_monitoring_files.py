@@ -252,6 +252,36 @@ def test_an_alert_names_a_group_that_stays_slow(tmp_path: Path) -> None:
     check_alerts(tmp_path, series, cases)
 
 
+def test_each_condition_fires_its_alert_once_it_holds(tmp_path: Path) -> None:
+    """Each alert has an instance of its own, which is healthy for ten minutes."""
+    group = {"group": "0"}
+    conditions = [
+        ("KevlarRequestsWait", "held_requests", {}, "0x10 3x50"),
+        ("KevlarNoShadow", "shadow_linked", group, "1x10 0x50"),
+        ("KevlarShadowIsBehind", "shadow_lag_seconds", group, "9x10 11x50"),
+        ("KevlarShadowIsWrong", "shadow_wrong_blocks", group, "0x10 1x50"),
+        ("KevlarWeightsDiffer", "group_weights_differ", group, "0x10 1x50"),
+        ("KevlarDeviceQuarantined", "device_quarantined", {"device": "0"}, "0x10 1x50"),
+        ("KevlarGroupNotRestored", "group_displaced", {"name": "g"}, "0x10 1x50"),
+        ("KevlarFeatureSwitchedOff", "feature_off", {"cause": "crash"}, "0x10 1x50"),
+        ("KevlarBatchesLimited", "batch_limit", group, "0x10 1x50"),
+        ("KevlarSilentCorruption", "audits_total", {"result": "corrupt"}, "0x10 0+1x50"),
+        ("KevlarSilentCorruption", "audits_total", {"result": "healthy"}, "0+1x60"),
+        ("KevlarRedirectsAreSlow", "redirect_stall_seconds_bucket", {"le": "5"}, "0+1x10 10x50"),
+        ("KevlarRedirectsAreSlow", "redirect_stall_seconds_bucket", {"le": "10"}, "0+1x60"),
+        ("KevlarRedirectsAreSlow", "redirect_stall_seconds_bucket", {"le": "+Inf"}, "0+1x60"),
+    ]
+    series = [{"series": 'sglang_kevlar_group_ready{instance="KevlarNoShadow",group="0"}', "values": "1x60"}]
+    cases = []
+    for alert, metric, labels, values in conditions:
+        labels = {"instance": alert, **labels}
+        selector = ",".join(f'{name}="{value}"' for name, value in labels.items())
+        series.append({"series": f"sglang_kevlar_{metric}{{{selector}}}", "values": values})
+        fired = {name: value for name, value in labels.items() if name not in ("result", "le")}
+        cases += [("9m", alert, None), ("50m", alert, fired)]
+    check_alerts(tmp_path, series, cases)
+
+
 def test_first_events_of_a_server_fire_alerts(tmp_path: Path) -> None:
     """Uses a frontend's real metrics, for ten minutes before and ten minutes after the events."""
     (tmp_path / "before").mkdir()
