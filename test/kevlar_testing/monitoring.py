@@ -49,10 +49,10 @@ def expressions() -> list[tuple[str, str]]:
     return found
 
 
-def first_query(title: str, duration: str) -> str:
-    """The first PromQL expression of a panel, with ``duration`` as its range."""
+def panel_query(title: str, duration: str) -> str:
+    """One PromQL expression for all series of a panel, with ``duration`` as its range."""
     (panel,) = (each for each in dashboard()["panels"] if each["title"] == title)
-    return re.sub(r"\$__\w+", duration, panel["targets"][0]["expr"])
+    return re.sub(r"\$__\w+", duration, " or ".join(f"({target['expr']})" for target in panel["targets"]))
 
 
 def promtool(*arguments: str | Path) -> None:

@@ -80,7 +80,9 @@ async def longest_pause_s(clients: list[Client]) -> float:
 def test_the_routers_rows_and_grafanas_panels_count_a_mix_of_faults_as_the_clients_did(
     counters: Counter[tuple[NoMetrics, str]], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    saved: Counter[str] = Counter()
+    # What the clients have counted, by the panels' labels.
+    responses: dict[str, int] = {}
+    faults: dict[str, int] = {}
     routers = []
 
     async def scenario(routed: RoutedFleet) -> None:
@@ -114,19 +116,31 @@ def test_the_routers_rows_and_grafanas_panels_count_a_mix_of_faults_as_the_clien
         assert all(each.is_right for each in routed.clients)
         failures = [("exit", len(hit), 0, 0) for hit in (on_siblings, by_both, by_router)]
         assert outcomes(routed) == [*failures, ("left", len(handed_over), 0, 0)]
-        saved.update(failure=len(on_siblings + by_both + by_router), planned=len(handed_over))
+
+        poison = routed.ask_poison(Poison("aborts", from_length=None))
+        await settle(routed)
+        assert [each for each in routed.clients if b'"error"' in each.exchange.body] == [poison]
+        assert sum(row["lost"] for row in rows(routed)) == 1
+
+        responses['cause="failure"'] = len(on_siblings + by_both + by_router)
+        responses['cause="planned"'] = len(handed_over)
+        responses['outcome="lost"'] = 1
+        faults['cause="exit"'] = len(failures) + len(poison.victims)
+        faults['cause="left"'] = 1
 
     play_routed(scenario, pods=4)
     assert "a rank failed" not in caplog.text
 
     series = {f'{name},job="j",instance="{id(metrics)}"}}': count for (metrics, name), count in counters.items()}
     series[f'sgl_router_ttft_seconds_count{{job="j",instance="{id(routers[0])}"}}'] = 1
-    expected = {"Saved and lost requests in the time range": saved, "Failovers by cause": {"exit": 3, "left": 1}}
+    by_cause = Counter(name.rpartition(",")[2] for metrics, name in counters.elements() if metrics is routers[0])
+    assert {cause: by_cause[cause] for cause in faults} == faults, "the router's own counts"
+    expected = {"Saved and lost requests in the time range": responses, "Failovers by cause": faults}
     cases = [
         {
-            "expr": f"round({monitoring.first_query(title, '15m')})".replace("$job", "j").replace("$instance", ".*"),
+            "expr": f"round({monitoring.panel_query(title, '15m')})".replace("$job", "j").replace("$instance", ".*"),
             "eval_time": "20m",
-            "exp_samples": [{"labels": f'{{cause="{cause}"}}', "value": count} for cause, count in values.items()],
+            "exp_samples": [{"labels": f"{{{label}}}", "value": count} for label, count in values.items()],
         }
         for title, values in expected.items()
     ]

@@ -25,7 +25,7 @@ from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.interfaces import ResponseOutcome
 from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.core.traced_rids import as_client_knows_it
-from sglang_kevlar.observability.failover_record import INDIRECT_KIND, FailoverRecord, ReportedHang
+from sglang_kevlar.observability.failover_record import INDIRECT_KIND, SAME_FAULT_WITHIN_S, FailoverRecord, ReportedHang
 from sglang_kevlar.observability.interruptions import TrackedResponse
 from sglang_kevlar.observability.metrics import NoMetrics
 from sglang_kevlar.observability.stalls import Stall
@@ -88,6 +88,8 @@ class FailoverEvents:
         self._wall_clock = wall_clock
         self._history: OrderedDict[int, FailoverRecord] = OrderedDict()
         self._count = 0
+        #: the records that the metrics lack, each with the time until which its pod may yet name the cause
+        self._uncounted: list[tuple[FailoverRecord, float]] = []
         self._failover_of: dict[str, FailoverRecord] = {}
         #: for each pending request, the group and epoch to which it was sent
         self._sent_to: dict[str, tuple[int, int]] = {}
@@ -141,12 +143,14 @@ class FailoverEvents:
         known = next((each for each in reversed(self._history.values()) if each.is_same_fault(sign)), None)
         if known is not None:
             known.absorb(sign)
+            self._count_faults()
             return known
         for reported in self._hangs:
             sign.take_if_own(reported)
         self._count += 1
         self._history[self._count] = sign
-        self._metrics.failover(sign.group, sign.kind, sign.detect_ms / 1000)
+        self._uncounted.append((sign, clock.monotonic() + SAME_FAULT_WITHIN_S))
+        self._count_faults()
         if len(self._history) > HISTORY:
             _, oldest = self._history.popitem(last=False)
             for rid in oldest.pending:
@@ -156,6 +160,15 @@ class FailoverEvents:
             if oldest.pending:
                 self._write(oldest)
         return sign
+
+    def _count_faults(self) -> None:
+        """Count new faults in the metrics. A counter cannot be corrected, so one without its cause waits for that."""
+        records, self._uncounted = self._uncounted, []
+        for record, until in records:
+            if record.lacks_cause and clock.monotonic() < until:
+                self._uncounted.append((record, until))
+            else:
+                self._metrics.failover(record.group, record.kind, record.detect_ms / 1000)
 
     def track(self, rid: str) -> TrackedResponse:
         """Follow a request in flight to its end."""
@@ -180,6 +193,7 @@ class FailoverEvents:
 
     def pod_polled(self, pod: ReportingPod) -> None:
         self._pods[pod.group] = pod
+        self._count_faults()
 
     def tokens_since(self, group: int, epoch: int) -> float:
         """See `ReportingPod.tokens_since`; 0 if the group has not said."""

@@ -75,6 +75,11 @@ class FailoverRecord:
     def __post_init__(self) -> None:
         self.tally = Tally(is_planned=self.kind in PLANNED_KINDS)
 
+    @property
+    def lacks_cause(self) -> bool:
+        """Whether this is a fault of a pod that reports its faults, and has not yet reported this one."""
+        return self.kind == INDIRECT_KIND and bool(self.server) and not self.replica
+
     def is_same_fault(self, other: FailoverRecord) -> bool:
         """Whether a newer record is another sign of this fault of a pod.
 

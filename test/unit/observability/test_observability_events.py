@@ -13,7 +13,9 @@ from sglang_kevlar.core import clock
 from sglang_kevlar.core.hang_report import HangReport
 from sglang_kevlar.core.recovery import Recovery
 from sglang_kevlar.observability.events import HANG_TEXTS_SHOWN, HISTORY, FailoverEvents, Redirect, ReportingPod
+from sglang_kevlar.observability.failover_record import SAME_FAULT_WITHIN_S
 from sglang_kevlar.observability.metrics import NoMetrics
+from sglang_kevlar.pod_protocol.fault_report import FaultReport
 
 
 class Recorder(NoMetrics):
@@ -103,6 +105,22 @@ def test_a_stall_counts_from_the_last_token_that_a_pod_has_reported(world: World
     world.now += 1
     world.events.resumed("b", 0, 0, last_output_at=50.0)
     assert [row["stall_ms"]["max"] for row in world.events.history()] == [2000, 3000]
+
+
+@pytest.mark.parametrize("kind", ["exit", "report"], ids=["the pod names it", "the pod stays silent"])
+def test_a_pods_fault_is_counted_once_under_the_cause_in_its_row(world: World, kind: str) -> None:
+    pod = ReportingPod("server", 0, 3, "")
+    world.events.pod_polled(pod)
+    world.events.failover(group=0, epoch=3, cause="has no replica", kind="report", detect_ms=0.0, rids=[])
+    world.now += 1
+    world.events.pod_polled(pod)
+    if kind == "exit":
+        world.events.pod_fault(pod, FaultReport("id", "0/1", "exit", "rank0 exited", age_s=1.0, detect_s=0.0))
+    for _ in range(2):
+        world.now += SAME_FAULT_WITHIN_S
+        world.events.pod_polled(pod)
+    assert [row["kind"] for row in world.events.history()] == [kind]
+    assert world.metrics.of("failover") == [(0, kind, 0.0)]
 
 
 def test_a_planned_move_that_does_not_happen_saves_nothing(world: World) -> None:
