@@ -29,6 +29,7 @@ class MockAdapters:
     def __init__(self, files: dict[str, str], is_ours: bool) -> None:
         """``files``: the digest of what is at each path."""
         self._files = files
+        self._seconds = itertools.count(1_800_000_000)
         #: every name for which a request is served, and those of them that are not listed (``_resolve_lora_path``)
         self.names: set[str] = set()
         self.unlisted: set[str] = set()
@@ -47,9 +48,12 @@ class MockAdapters:
             routes += [web.get(REPORT_PATH, self._send_report), web.post(CHANGES_PATH, self._change)]
         return routes
 
-    def cards(self) -> list[dict[str, str | None]]:
+    def cards(self) -> list[dict[str, object]]:
+        """SGLang's cards have the time of the response. Here each response is a second later than the last."""
         paths = {name: each.path for name, each in self.loaded.items()}
-        return [{"id": name, "parent": "m", "root": paths.get(name)} for name in sorted(self.names - self.unlisted)]
+        fixed = {"object": "model", "created": next(self._seconds), "owned_by": "sglang"}
+        names = sorted(self.names - self.unlisted)
+        return [{"id": name, **fixed, "root": paths.get(name), "parent": "m", "max_model_len": None} for name in names]
 
     def serves(self, name: str, headers: Iterable[tuple[bytes, bytes]]) -> bool:
         attempt = RouterAttempt.of(headers)

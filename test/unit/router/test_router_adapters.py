@@ -7,6 +7,7 @@ real servers.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
@@ -379,14 +380,17 @@ async def lines_run_by(work: Callable[[], Any]) -> int:
     return lines
 
 
-async def test_poll_and_placement_do_not_grow_with_the_adapters(monkeypatch: pytest.MonkeyPatch) -> None:
+@both_kinds
+async def test_poll_and_placement_do_not_grow_with_the_adapters(are_ours: bool, monkeypatch) -> None:
     monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 60.0)
 
     async def costs(adapters: int) -> list[int]:
-        async with pods(3) as workers:
-            for worker in workers:
-                for number in range(adapters):
-                    worker.lora.apply(AdapterChange(str(number), 1, "/old"))
+        async with pods(3, are_ours) as workers:
+            for worker, name in itertools.product(workers, map(str, range(adapters))):
+                if are_ours:
+                    worker.lora.apply(AdapterChange(name, 1, "/old"))
+                else:
+                    worker.lora.load(name, "/old")
             async with in_front_of(workers) as ours:
                 await begin(ours, "0").end()
                 polled, received = ours.core.workers._monitors[0], workers[0].lora.polled_bytes

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -40,6 +41,9 @@ MAX_RETRY_S = 60.0
 #: A request on its way to an unmodified worker makes that load the adapter again, so an unload is repeated.
 MAX_UNLOAD_TRIES = 3
 
+#: Each card of ``/v1/models`` has the time of the response.
+_CREATED = re.compile(rb'"created": ?\d+')
+
 
 class WorkerRefusedError(Exception):
     """A worker has responded, and has not applied a change."""
@@ -53,6 +57,23 @@ class _Card(msgspec.Struct, gc=False):
 
 class _Cards(msgspec.Struct):
     data: list[_Card]
+
+
+class _ListingParser:
+    """Parses a worker's ``/v1/models``, unless only the time differs from the last response."""
+
+    def __init__(self) -> None:
+        self._between_times: list[bytes] | None = None
+        self._listed: dict[str, str] = {}
+
+    def parse(self, body: bytes) -> dict[str, str]:
+        """Returns the adapters' paths by name. Raises msgspec.DecodeError."""
+        created = found[0] if (found := _CREATED.search(body)) else b""
+        if self._between_times is None or created.join(self._between_times) != body:
+            cards = msgspec.json.decode(body, type=_Cards).data
+            self._listed = {card.id: card.root or "" for card in cards if card.parent}
+            self._between_times = body.split(created) if created else [body]
+        return self._listed
 
 
 class _Outcome(NamedTuple):
@@ -90,6 +111,7 @@ class WorkerAdapters:
         self._lifecycle: GroupLifecycle | None = None
         self._reading = asyncio.Lock()
         self._reads_begun = 0
+        self._listing = _ListingParser()
         self._applying = asyncio.Lock()
         self._closed: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._catch_up: asyncio.Task[None] | None = None
@@ -152,9 +174,8 @@ class WorkerAdapters:
 
     async def _read_listing(self) -> None:
         _, body = await get(self.http, "/v1/models")
-        cards = msgspec.json.decode(body, type=_Cards).data
-        listed = {card.id: card.root or "" for card in cards if card.parent}
-        if listed == self._source:
+        listed = self._listing.parse(body)
+        if listed is self._source or listed == self._source:
             return
         info = self.facts.info
         limit = info.get("max_host_loras") or info.get("max_loaded_loras")  # its name before 1.0.2
