@@ -8,9 +8,8 @@ KV, and a lender runs a request only if it has the id. So with an id that follow
 from __future__ import annotations
 
 import asyncio
-from functools import partial
+from contextvars import ContextVar
 from typing import Any
-from unittest.mock import patch
 
 import msgspec
 from sglang.srt.arg_groups.overrides import declare_resolution, resolving_view
@@ -22,6 +21,9 @@ from sglang.srt.server_args import ServerArgs
 
 from sglang_kevlar.upstream import hub
 from sglang_kevlar.weights.rank.adapter_copies import AdapterUnavailableError, portable_id
+
+#: of the adapter that this task is loading; None if SGLang draws the id
+_id_of_load: ContextVar[str | None] = ContextVar("id_of_load", default=None)
 
 
 def identify_start_adapters(server_args: ServerArgs) -> None:
@@ -52,8 +54,16 @@ def identify_loaded_adapters(manager: TokenizerManager) -> None:
                 lora_id = await asyncio.to_thread(portable_id, obj.lora_name, lora_path)
         except AdapterUnavailableError as error:
             raise ValueError(str(error)) from error
-        # Only this method of the module makes a reference, and its caller holds a lock.
-        with patch.object(tokenizer_control_mixin, "LoRARef", partial(LoRARef, lora_id=lora_id)):
+        token = _id_of_load.set(lora_id)
+        try:
             return await load(obj, lora_path=lora_path)
+        finally:
+            _id_of_load.reset(token)
 
+    tokenizer_control_mixin.LoRARef = _make_reference  # SGLang's method takes no id
     manager._load_lora_adapter_locked = load_with_portable_id
+
+
+def _make_reference(**fields: Any) -> LoRARef:
+    lora_id = _id_of_load.get()
+    return LoRARef(**fields) if lora_id is None else LoRARef(lora_id=lora_id, **fields)
