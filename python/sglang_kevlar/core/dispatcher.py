@@ -157,8 +157,8 @@ class Dispatcher(Generic[RequestT]):
             self._dispatch(request, entry.bound_to)
         elif pinned_group is not None and pinned_group in self.groups.router.groups:
             self._dispatch(request, pinned_group)
-        elif self.eligibility.is_adapter_unloaded(request):
-            self._refuse_soon(request, adapter_unloaded(request))
+        elif (unloaded := self.eligibility.unloaded_adapter(request)) is not None:
+            self._refuse_soon(request, adapter_unloaded(request, unloaded))
         elif self._is_shed(request):
             self._refuse_soon(request, QUEUE_FULL)
         else:

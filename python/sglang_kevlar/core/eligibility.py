@@ -122,21 +122,27 @@ class Eligibility:
         return _is_unbound(request) and (not request.entry.delivered or request.may_start_again)
 
     def adapter_holders(self, request: InFlight) -> frozenset[int] | None:
-        """The external workers that have the request's adapter, and serve or are only suspect. No other group gets the
-        request. None if any group may."""
+        """The external workers that have the request's adapters, and serve or are only suspect. No other group gets
+        the request. None if any group may."""
         if request.adapter is None:
             return None
         lifecycles = (channel.lifecycle for channel in self.groups.channels.values())
-        return self._holders_among(request.adapter, filter(_may_serve, lifecycles))
+        return self._holders_among(request.adapters, filter(_may_serve, lifecycles))
 
-    def is_adapter_unloaded(self, request: InFlight) -> bool:
-        """Whether the request's adapter is known to be gone, so that a wait would be in vain."""
-        return request.adapter is not None and self._absence(request.adapter) is Absence.UNLOADED
+    def unloaded_adapter(self, request: InFlight) -> str | None:
+        """An adapter of the request that is known to be gone, so that a wait would be in vain."""
+        if request.adapter is None:
+            return None
+        return next((name for name in request.adapters if self._absence(name) is Absence.UNLOADED), None)
 
-    def _holders_among(self, adapter: str, lifecycles: Iterable[GroupLifecycle]) -> frozenset[int] | None:
+    def _holders_among(self, adapters: Iterable[str], lifecycles: Iterable[GroupLifecycle]) -> frozenset[int] | None:
         known = {each.group: each.adapters for each in lifecycles}
-        holders = self.groups.worker_groups.adapters.holders(adapter, known)
-        return frozenset(holders) if holders or self._absence(adapter) is not Absence.UNKNOWN else None
+        of_all: frozenset[int] | None = None
+        for name in adapters:
+            holders = frozenset(self.groups.worker_groups.adapters.holders(name, known))
+            if holders or self._absence(name) is not Absence.UNKNOWN:
+                of_all = holders if of_all is None else of_all & holders
+        return of_all
 
     def _absence(self, adapter: str) -> Absence:
         connected = (channel.lifecycle.adapters for channel in self.groups.channels.values())
@@ -203,7 +209,7 @@ class Eligibility:
         if request.adapter is None:
             return loads
         # A group that leaves still shows which files are the present ones.
-        holders = self._holders_among(request.adapter, (each.lifecycle for each in self.groups.channels.values()))
+        holders = self._holders_among(request.adapters, (each.lifecycle for each in self.groups.channels.values()))
         if holders is None:
             return loads
         runs_replaced_files = request.entry.had_token and request.attempt.group not in holders

@@ -212,6 +212,11 @@ class InFlight(ABC):
         """The id of the LoRA adapter with which it runs."""
         return None
 
+    @property
+    def adapters(self) -> tuple[str, ...]:
+        """All that its group must have. Only a relayed batch has more than `adapter`."""
+        return () if self.adapter is None else (self.adapter,)
+
     def compare_adapter(self, group: GroupLifecycle) -> Match:
         """Compare the files of its adapter with those that an external worker reports under that name."""
         if self.adapter is None:

@@ -101,7 +101,10 @@ class Retries:
     def _on_missing_adapter(self, request: InFlight) -> bool:
         """Returns whether the request is placed anew. It then waits if all workers are replacing the adapter."""
         dispatcher, adapter = self.dispatcher, request.adapter or ""
-        self.groups.channel(request.attempt.group).lifecycle.note_missing_adapter(adapter)
+        lifecycle = self.groups.channel(request.attempt.group).lifecycle
+        if any(name not in lifecycle.adapters for name in request.adapters[1:]):
+            return False  # a typo in a batch says nothing against its first adapter
+        lifecycle.note_missing_adapter(adapter)
         has_attempts = dispatcher.journal.attempts_left(request.entry) > 0
         may_try_again = has_attempts and dispatcher.eligibility.may_migrate(request)
         may_be_replaced = bool(request.entry.adapter_digest) or self.worker_groups.adapters.wants(adapter)

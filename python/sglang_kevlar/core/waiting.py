@@ -30,8 +30,8 @@ WEIGHTS_GONE = (
 VERSION_GONE = "no worker group serves the weight_version that it asks for any more; retry later"
 
 
-def adapter_unloaded(request: InFlight) -> Failure:
-    message = f"request {request.entry.rid}: the LoRA adapter {request.adapter!r} has been unloaded"
+def adapter_unloaded(request: InFlight, adapter: str | None) -> Failure:
+    message = f"request {request.entry.rid}: the LoRA adapter {adapter!r} has been unloaded"
     return Failure(500, message, "weights") if request.delivered_tokens else Failure(400, message, "invalid")
 
 
@@ -124,7 +124,7 @@ class WaitingRequests:
         entry = request.entry
         size_class, lenders = self._eligibility.size_class(request), self._groups.borrowing.queue_key(request)
         holders = self._eligibility.adapter_holders(request)
-        adapter = request.adapter if holders == frozenset() else holders  # one may come back without the others
+        adapter = request.adapters if holders == frozenset() else holders  # one may come back without the others
         weights = entry.weights, request.needed_weights, request.constraint, "outdated_weights" in entry.marks
         files = entry.adapter_digest if request.delivered_tokens else ""
         may_start_again = bool(entry.delivered) and request.may_start_again
@@ -279,7 +279,7 @@ class WaitingRequests:
             if self._eligibility.lacks_weights(request):
                 waited += f"; {self._why_weights_are_gone(request)}"
             elif self._eligibility.adapter_holders(request) == frozenset():
-                waited += f"; none has the LoRA adapter {request.adapter!r} now"
+                waited += f"; none has the LoRA adapter {' together with '.join(map(repr, request.adapters))} now"
             elif self._groups.limits.steps and self._groups.router.any_serves():
                 waited += "; those with a KV cache large enough for it are starting or drained"
             yield request, Failure(503, f"request {held.rid}: {waited}", "no_group", RETRY_AFTER_S)
@@ -315,11 +315,12 @@ class WaitingRequests:
         """Remove the requests whose adapter has been unloaded."""
 
         def is_hopeless(rid: str) -> bool:
-            return self._eligibility.is_adapter_unloaded(self._in_flight[rid])
+            return self._eligibility.unloaded_adapter(self._in_flight[rid]) is not None
 
         while (held := self.queue.first(is_hopeless)) is not None:
             self.remove(held.rid)
-            yield self._in_flight[held.rid], adapter_unloaded(self._in_flight[held.rid])
+            request = self._in_flight[held.rid]
+            yield request, adapter_unloaded(request, self._eligibility.unloaded_adapter(request))
 
     def take_without_version(self) -> Iterator[tuple[InFlight, Failure]]:
         """Remove the requests whose constraint has accepted a group on their arrival, and accepts none any more."""

@@ -55,11 +55,13 @@ class MockAdapters:
         names = sorted(self.names - self.unlisted)
         return [{"id": name, **fixed, "root": paths.get(name), "parent": "m", "max_model_len": None} for name in names]
 
-    def serves(self, name: str, headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    def first_lacking(self, names: list[str | None], headers: Iterable[tuple[bytes, bytes]]) -> str | None:
+        """The adapter for which it refuses a request."""
+        lacking = next((name for name in names if name and name not in self.names), None)
         attempt = RouterAttempt.of(headers)
-        if name not in self.names or attempt is None or not attempt.adapter_digest:
-            return name in self.names
-        return attempt.adapter_digest == self.loaded[name].digest
+        if lacking or attempt is None or not attempt.adapter_digest:
+            return lacking
+        return None if attempt.adapter_digest in {self.loaded[name].digest for name in names if name} else names[0]
 
     def load(self, name: str, path: str, expected: str = "") -> str:
         """Returns the error."""

@@ -522,15 +522,15 @@ class StandIn:
             await asyncio.sleep(self.encode_s_per_character * len(body["text"]))
             self.silent = False
             return web.json_response({"error": {"message": "too long"}}, status=400)
-        adapter = body.get("lora_path")
-        if adapter and self._info.get("enable_lora") and not self.lora.serves(adapter, request.raw_headers):
+        adapters = named if isinstance(named := body.get("lora_path"), list) else [named]
+        adapter = self.lora.first_lacking(adapters, request.raw_headers)
+        if adapter and self._info.get("enable_lora"):
             message = f"Got LoRA adapter that has never been loaded: {adapter}\nAll loaded adapters: {self.adapters}."
             error = {"error": {"message": message, "code": 400}}
             if not body.get("stream"):
                 return web.json_response(error, status=400)
             return web.Response(text=f"data: {json.dumps(error)}\n\ndata: [DONE]\n\n", content_type="text/event-stream")
-        if adapter in self.lora.loaded:
-            self.adapters_used.append(self.lora.loaded[adapter].digest)
+        self.adapters_used += [self.lora.loaded[name].digest for name in adapters if name in self.lora.loaded]
         prompt = body["input_ids"]
         if self.full:
             if not body.get("stream"):

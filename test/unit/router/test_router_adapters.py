@@ -65,12 +65,12 @@ async def unload(ours: Router, name: str) -> Exchange:
     return await ours.ask("/unload_lora_adapter", {"lora_name": name})
 
 
-def begin(ours: Router, name: str, tokens: int = 1, stream: bool = False) -> Exchange:
+def begin(ours: Router, name: str | list[str], tokens: int = 1, stream: bool = False) -> Exchange:
     body = {"input_ids": [1], "sampling_params": {"max_new_tokens": tokens}, "lora_path": name, "stream": stream}
     return ours.begin("/generate", body)
 
 
-async def files_used(ours: Router, workers: list[StandIn], name: str) -> list[set[str]]:
+async def files_used(ours: Router, workers: list[StandIn], name: str | list[str]) -> list[set[str]]:
     """By worker, the files with which it answers some requests."""
     for worker in workers:
         worker.adapters_used.clear()
@@ -269,6 +269,26 @@ async def test_request_waits_while_the_only_pod_replaces_its_adapter(monkeypatch
         await eventually(lambda: ours.relay.held)
         await load(ours, "a", "/new")
         assert (await waiting.end()).status == 200 and workers[0].adapters_used == ["new"]
+
+
+@both_kinds
+async def test_batch_goes_only_where_all_of_its_adapters_are_current(are_ours: bool) -> None:
+    async with pods(2, are_ours) as workers, in_front_of(workers) as ours:
+        await load(ours, "a", "/new")
+        await load(ours, "b", "/old")
+        workers[1].admin_key = "a key that keeps it from following"
+        await load(ours, "b", "/new")
+        assert await files_used(ours, workers, ["a", "b"]) == [{"new"}, set()]
+        await unload(ours, "b")
+        assert "'b' has been unloaded" in (await begin(ours, ["a", "b"]).end()).message
+
+
+async def test_typo_in_a_batch_costs_its_other_adapters_no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 60.0)
+    async with pods(2) as workers, in_front_of(workers) as ours:
+        await load(ours, "a", "/old")
+        assert (await asyncio.wait_for(begin(ours, ["a", "typo"]).end(), 20)).status == 400
+        assert await files_used(ours, workers, "a") == [{"old"}] * 2
 
 
 # ---- a controller loads adapters on some workers

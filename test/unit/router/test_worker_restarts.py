@@ -20,7 +20,7 @@ from sglang_kevlar.pod_protocol.adapter_report import ServedAdapter
 from sglang_kevlar.pod_protocol.carried_record import OFFER_FIELD
 from sglang_kevlar.pod_protocol.weights_report import WEIGHTS_ID_FIELD
 from sglang_kevlar.router.workers import monitor, source, weights_probe
-from sglang_kevlar.router.workers.adapters import adapter_of
+from sglang_kevlar.router.workers.adapters import adapters_of
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
@@ -507,19 +507,19 @@ async def test_probe_that_may_be_crashing_its_worker_is_given_up(fleet) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "adapter"),
+    ("fields", "adapters"),
     [
-        ({"model": "m"}, None),
-        ({"model": "m", "lora_path": [None, "b"]}, "b"),
-        ({"model": "m:a", "lora_path": "b"}, "a"),
-        ({"model": "m: ", "lora_path": "b"}, "b"),
-        ({"model": "any:team:v1"}, "team:v1"),
-        ({"model": "s3://bucket/m", "lora_path": "b"}, "b"),
-        ({"model": "s3://bucket/m:team:v1"}, "team:v1"),
+        ({"model": "m"}, []),
+        ({"model": "m", "lora_path": [None, "b", "a", "b"]}, ["b", "a"]),
+        ({"model": "m:a", "lora_path": "b"}, ["a"]),
+        ({"model": "m: ", "lora_path": "b"}, ["b"]),
+        ({"model": "any:team:v1"}, ["team:v1"]),
+        ({"model": "s3://bucket/m", "lora_path": "b"}, ["b"]),
+        ({"model": "s3://bucket/m:team:v1"}, ["team:v1"]),
     ],
 )
-def test_relay_mode_reads_the_adapter_as_sglang_does(fields: dict[str, object], adapter: str | None) -> None:
-    assert adapter_of(fields, ["m", "s3://bucket/m"]) == adapter
+def test_relay_mode_reads_the_adapters_as_sglang_does(fields: dict[str, object], adapters: list[str]) -> None:
+    assert [*adapters_of(fields, ["m", "s3://bucket/m"])] == adapters
 
 
 async def load_adapter(ours: Fleet, *groups: int) -> None:

@@ -55,7 +55,7 @@ class RelayedRequest(InFlight):
         entry: Entry,
         job: RelayJob,
         prompt: PromptEstimate,
-        adapter: str | None,
+        adapters: tuple[str, ...],
         response: ClientResponse,
         make_attempt: Callable[[RelayedRequest, Attempt], object],
     ) -> None:
@@ -64,7 +64,7 @@ class RelayedRequest(InFlight):
         self.max_new_tokens = output_limit(job.http.fields)
         self.ignores_eos = ignores_eos(job.http.fields)
         self.has_linked_media = prompt.has_linked_media
-        self._adapter = adapter
+        self._adapters = adapters
         self.job = job
         self.prompt = prompt
         self.response = response
@@ -105,7 +105,11 @@ class RelayedRequest(InFlight):
 
     @property
     def adapter(self) -> str | None:
-        return self._adapter
+        return self._adapters[0] if self._adapters else None
+
+    @property
+    def adapters(self) -> tuple[str, ...]:
+        return self._adapters
 
     @property
     def constraint(self) -> WeightsConstraint | None:

@@ -37,7 +37,7 @@ from sglang_kevlar.router.relay.resume.transcript import MIN_DEFAULT_MIB, Transc
 from sglang_kevlar.router.relay.version_constraint import EnforcingWorkers
 from sglang_kevlar.router.relay.worker_client import WorkerClient, runs_model
 from sglang_kevlar.router.workers import own_trouble
-from sglang_kevlar.router.workers.adapters import adapter_of
+from sglang_kevlar.router.workers.adapters import adapters_of
 from sglang_kevlar.router.workers.admin_key import admin_key_of
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.sibling_holders import SiblingHolders
@@ -150,8 +150,8 @@ class Relay(RequestHooks):
     async def _relay(self, job: RelayJob, scope: Scope, receive: Receive, downstream: StartedResponse) -> None:
         if not (self.workers or self._expects_workers):
             return await self._refuse(job, downstream, "no worker is registered yet: add one by POST /workers")
-        if (adapter := adapter_of(job.http.fields, self._served_names())) is not None:
-            await self.adapters.look_for(adapter)
+        if adapters := adapters_of(job.http.fields, self._served_names()):
+            await self.adapters.look_for(adapters)
         bound_to = None
         # A question about the workers is not held. Beside groups of its own, a frontend has to pick an external worker.
         if job.reason is None or not self._args.only_routes:
@@ -164,7 +164,7 @@ class Relay(RequestHooks):
                 return await self._refuse(job, downstream, "no worker can be reached")
             bound_to = None if self._args.only_routes else serving[0].group
         response = ClientResponse(downstream, scope.get(client_connection.SCOPE_KEY))
-        request = self._submit(job, adapter, response, bound_to)
+        request = self._submit(job, adapters, response, bound_to)
         try:
             await response.deliver(receive, partial(self._abandon, request))
         finally:
@@ -176,10 +176,10 @@ class Relay(RequestHooks):
         await downstream.fail(Failure(503, why, "no_group", RETRY_AFTER_S))
 
     def _submit(
-        self, job: RelayJob, adapter: str | None, response: ClientResponse, bound_to: int | None
+        self, job: RelayJob, adapters: tuple[str, ...], response: ClientResponse, bound_to: int | None
     ) -> RelayedRequest:
         dispatcher = self._failover.dispatcher
-        prompt = prompt_estimate.estimate(job.http.fields, adapter)
+        prompt = prompt_estimate.estimate(job.http.fields, adapters[0] if adapters else None)
         entry = dispatcher.open_entry(
             traced_rids.new_rid(dict(job.http.headers).get(request_ids.HEADER, b"relayed")),
             prompt_tokens=prompt.tokens,
@@ -189,7 +189,7 @@ class Relay(RequestHooks):
             pinned_group=None,
             call=None,
         )
-        request = RelayedRequest(entry, job, prompt, adapter, response, self._make_attempt)
+        request = RelayedRequest(entry, job, prompt, adapters, response, self._make_attempt)
         if runs_model(job.http.method, job.http.path) and job.reason is not None:
             request.priority = self._failover.groups.queue_rules.priority_of(job.http.fields.get("priority"))
         else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from fastapi import FastAPI
@@ -57,11 +57,11 @@ class RouterAdapterRegistry(AdapterRegistry):
     """A router's registry. The workers load the adapters, so every name is forwarded and serves as its own id."""
 
     #: `AdapterSync.look_for`; None until the HTTP application is built
-    look_for: Callable[[str], Awaitable[None]] | None = None
+    look_for: Callable[[Iterable[str]], Awaitable[None]] | None = None
 
     async def get_unregistered_loras(self, lora_name: Any) -> list[str]:
-        if self.look_for is not None and (first := next(filter(None, lora_name), None)):
-            await self.look_for(first)
+        if self.look_for is not None:
+            await self.look_for(filter(None, lora_name))
         return []
 
     async def acquire(self, lora_name: Any) -> Any:

@@ -7,7 +7,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Literal, NamedTuple
@@ -122,12 +122,14 @@ class AdapterSync:
 
     # ---- requests ------------------------------------------------------------------------------------------------
 
-    async def look_for(self, name: str) -> None:
-        """If no worker is known to have an adapter, ask them all. It may have been loaded since the last poll."""
-        if self.fleet.holders(name, self._known()) or not any(each.has_lora for each in self._ready().values()):
+    async def look_for(self, names: Iterable[str]) -> None:
+        """If no worker is known to have one of these adapters, ask all. It may have been loaded since the last poll."""
+        known = self._known()
+        missing = [name for name in names if not self.fleet.holders(name, known)]
+        if not missing or not any(each.has_lora for each in self._ready().values()):
             return
         # An unknown name may be no adapter at all, as in Ollama's "qwen3:8b". The workers decide about it.
-        if clock.monotonic() < self._searched_at + MIN_SEARCH_INTERVAL_S and self.is_unknown(name):
+        if clock.monotonic() < self._searched_at + MIN_SEARCH_INTERVAL_S and all(map(self.is_unknown, missing)):
             return
         if self._search is None:
             self._search = asyncio.ensure_future(self._search_soon())

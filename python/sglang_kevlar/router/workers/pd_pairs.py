@@ -24,7 +24,7 @@ from sglang_kevlar.core.faults import Fault, FaultKind
 from sglang_kevlar.core.group_lifecycle import GroupLifecycle
 from sglang_kevlar.core.placement import Cause, Demand
 from sglang_kevlar.core.routing import RequestRouter
-from sglang_kevlar.router.workers.adapters import adapter_of
+from sglang_kevlar.router.workers.adapters import adapters_of
 from sglang_kevlar.router.workers.faults import FaultError, queue_full
 from sglang_kevlar.router.workers.http import WorkerHttp, message_of
 from sglang_kevlar.router.workers.server_info import ServerFacts
@@ -161,10 +161,13 @@ class PdPairs:
 
     def _partners_with_adapter(self, decode: GroupLifecycle, body: Mapping[str, Any]) -> set[GroupLifecycle]:
         """For an adapter of the whole fleet, no other partner will do: it may still have replaced files."""
-        adapter = adapter_of(body, (channel.server.served_name for channel in self._channels.values())) or ""
-        version = decode.adapters[adapter].version if adapter in decode.adapters else 0
-        holders = holders_of(adapter, {each: each.adapters for each in decode.partners if each.serves}, version)
-        return holders if holders or version else decode.partners
+        partners = decode.partners
+        for adapter in adapters_of(body, (channel.server.served_name for channel in self._channels.values())):
+            version = decode.adapters[adapter].version if adapter in decode.adapters else 0
+            holders = holders_of(adapter, {each: each.adapters for each in partners if each.serves}, version)
+            if holders or version:
+                partners = holders
+        return partners
 
     @asynccontextmanager
     async def prompt(
