@@ -3,6 +3,9 @@
 A router gives each load or unload a version, and sends it to all servers. A server keeps the last change of each name,
 and reports it to every router. The higher version wins, so a router learns the set from any server that has it, and
 sends a server the changes that it lacks.
+
+A server that has missed a change may still get requests from another router, until that reads the others. So no router
+places a request by a report older than `MAX_REPORT_AGE_S`, and a call that some server has missed lasts that long.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ REPORT_PATH = "/kevlar/adapters"
 CHANGES_PATH = "/kevlar/adapters/changes"
 #: So many unloads are remembered, the newest ones.
 MAX_UNLOADS = 10_000
+#: Two intervals of a router's polls, so that a request rarely waits for a report.
+MAX_REPORT_AGE_S = 2.0
 
 AdapterName = Annotated[str, Meta(min_length=1, max_length=1024)]
 AdapterPath = Annotated[str, Meta(max_length=4096)]

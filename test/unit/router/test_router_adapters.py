@@ -38,6 +38,12 @@ def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker_adapters, "READ_TIMEOUT_S", 60.0)
     monkeypatch.setattr(worker_adapters, "FIRST_RETRY_S", 0.02)
     monkeypatch.setattr(fleet_adapters, "MIN_SEARCH_INTERVAL_S", 0.0)
+    monkeypatch.setattr(fleet_adapters, "MAX_REPORT_AGE_S", 0.04)
+
+
+def stop_polls(monkeypatch: pytest.MonkeyPatch, max_report_age_s: float = 120.0) -> None:
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 60.0)
+    monkeypatch.setattr(fleet_adapters, "MAX_REPORT_AGE_S", max_report_age_s)
 
 
 @asynccontextmanager
@@ -214,7 +220,7 @@ async def test_router_does_not_bring_back_what_another_has_unloaded_on_unmodifie
 async def test_routers_agree_and_a_new_one_learns_from_the_pods(monkeypatch: pytest.MonkeyPatch) -> None:
     async with pods(2) as workers:
         with monkeypatch.context() as without_polls:
-            without_polls.setattr(monitor, "POLL_INTERVAL_S", 60.0)
+            stop_polls(without_polls)
             async with in_front_of(workers) as one, in_front_of(workers) as other:
                 await load(one, "a", "/old")
                 assert await files_used(other, workers, "a") == [{"old"}] * 2
@@ -226,6 +232,25 @@ async def test_routers_agree_and_a_new_one_learns_from_the_pods(monkeypatch: pyt
         async with in_front_of(workers) as new:
             await until_on(new, "a", 0, 1)
             assert await files_used(new, workers, "a") == [{"new"}] * 2
+
+
+@pytest.mark.parametrize("path", ["/new", None], ids=["replaced", "unloaded"])
+async def test_other_router_avoids_a_pod_that_has_missed_a_call_once_that_returns(
+    path: str | None, monkeypatch
+) -> None:
+    stop_polls(monkeypatch, max_report_age_s=0.3)
+    async with pods(2) as workers, in_front_of(workers) as one, in_front_of(workers) as other:
+        await load(one, "a", "/old")
+        monkeypatch.setattr(one.core.workers, "_probe", lambda *_: asyncio.sleep(0))
+        one.core.workers.kill(0, one.workers[0].epoch, "only the other router has seen it come back")
+        await eventually(lambda: not one.workers[0].lifecycle.is_ready)
+        assert await files_used(other, workers, "a") == [{"old"}] * 2
+        if path is None:
+            assert results(await unload(one, "a")) == ["pending", "done"]
+            assert (await begin(other, "a").end()).status == 400
+        else:
+            assert results(await load(one, "a", path)) == ["pending", "done"]
+            assert set().union(*await files_used(other, workers, "a")) == {"new"}
 
 
 async def test_pod_that_was_away_brings_no_adapter_back_to_a_new_router() -> None:
@@ -261,7 +286,7 @@ async def test_files_that_have_changed_under_their_path_are_not_mixed() -> None:
 
 
 async def test_request_waits_while_the_only_pod_replaces_its_adapter(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 60.0)
+    stop_polls(monkeypatch)
     async with pods(1) as workers, in_front_of(workers) as ours:
         await load(ours, "a", "/old")
         workers[0].adapters.clear()  # for another router
@@ -284,7 +309,7 @@ async def test_batch_goes_only_where_all_of_its_adapters_are_current(are_ours: b
 
 
 async def test_typo_in_a_batch_costs_its_other_adapters_no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 60.0)
+    stop_polls(monkeypatch)
     async with pods(2) as workers, in_front_of(workers) as ours:
         await load(ours, "a", "/old")
         assert (await asyncio.wait_for(begin(ours, ["a", "typo"]).end(), 20)).status == 400
@@ -309,7 +334,7 @@ async def test_controllers_adapter_stays_on_its_worker_and_its_requests_follow_i
 
 
 async def test_our_pod_refuses_an_unloaded_adapter_before_the_next_poll(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 60.0)
+    stop_polls(monkeypatch)
     async with pods(2) as workers, in_front_of(workers) as ours:
         workers[0].lora.load("x", "/old")
         assert await files_used(ours, workers, "x") == [{"old"}, set()]
@@ -402,7 +427,7 @@ async def lines_run_by(work: Callable[[], Any]) -> int:
 
 @both_kinds
 async def test_poll_and_placement_do_not_grow_with_the_adapters(are_ours: bool, monkeypatch) -> None:
-    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 60.0)
+    stop_polls(monkeypatch)
 
     async def costs(adapters: int) -> list[int]:
         async with pods(3, are_ours) as workers:

@@ -17,7 +17,7 @@ import msgspec
 from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import clock
 from sglang_kevlar.core.adapter_holders import Absence, FleetAdapters, KnownAdapter
-from sglang_kevlar.pod_protocol.adapter_report import REPORT_PATH, AdapterChange, AdapterReport
+from sglang_kevlar.pod_protocol.adapter_report import MAX_REPORT_AGE_S, REPORT_PATH, AdapterChange, AdapterReport
 from sglang_kevlar.router.workers.http import WorkerHttp
 from sglang_kevlar.router.workers.server_info import ServerFacts
 from sglang_kevlar.router.workers.table import ExternalWorker
@@ -116,14 +116,19 @@ class AdapterSync:
     def _known(self) -> dict[ExternalWorker, dict[str, KnownAdapter]]:
         return {worker: adapters.known for worker, adapters in self._ready().items()}
 
+    def _responsive(self) -> list[WorkerAdapters]:
+        return [adapters for worker, adapters in self._ready().items() if not worker.lifecycle.suspicions]
+
     async def _read_all(self) -> None:
-        responsive = (adapters for worker, adapters in self._ready().items() if not worker.lifecycle.suspicions)
-        await asyncio.gather(*(adapters.read() for adapters in responsive))
+        await asyncio.gather(*(adapters.read() for adapters in self._responsive()))
 
     # ---- requests ------------------------------------------------------------------------------------------------
 
     async def look_for(self, names: Iterable[str]) -> None:
-        """If no worker is known to have one of these adapters, ask all. It may have been loaded since the last poll."""
+        """Ask the workers whose polls are late, and all if none is known to have one of these adapters."""
+        oldest = clock.monotonic() - MAX_REPORT_AGE_S
+        if late := [each for each in self._responsive() if each.has_report_before(oldest)]:
+            await asyncio.gather(*(each.renew_report(oldest) for each in late))
         known = self._known()
         missing = [name for name in names if not self.fleet.holders(name, known)]
         if not missing or not any(each.has_lora for each in self._ready().values()):
@@ -151,12 +156,13 @@ class AdapterSync:
         await self._read_all()
         results: dict[ExternalWorker, WorkerResult] = {}
         is_replacement = bool(self.fleet.holders(name, self._known()))
+        had_files = name in self.fleet.changes or any(name in each.known for each in self._last.values())
         for worker in sorted(self._ready(), key=self._rank_as_first):
             change = AdapterChange(name, self._next_version(name), path, pinned)
             results[worker], applied = await self._apply(worker, change)
             if applied is not None:
                 self.fleet.adopt([applied])
-                return await self._apply_everywhere(applied, done=worker)
+                return await self._apply_everywhere(applied, had_files, done=worker)
             if is_replacement and results[worker].result == "failed":
                 break  # bad files could cost each worker the adapter that it has
         refusal = next((each for each in results.values() if each.result == "failed"), None)
@@ -177,13 +183,16 @@ class AdapterSync:
             return FleetResult(HTTPStatus.BAD_REQUEST, f"no worker has a LoRA adapter named {name!r}", {})
         change = AdapterChange(name, self._next_version(name))
         self.fleet.adopt([change])
-        return await self._apply_everywhere(change)
+        return await self._apply_everywhere(change, had_files=True)
 
     def _next_version(self, name: str) -> int:
         """The random step keeps two routers whose clocks are behind from choosing the same."""
         return max(time.time_ns() // 1000, self.fleet.version_of(name) + random.randint(1, 1000))
 
-    async def _apply_everywhere(self, change: AdapterChange, done: ExternalWorker | None = None) -> FleetResult:
+    async def _apply_everywhere(
+        self, change: AdapterChange, had_files: bool, done: ExternalWorker | None = None
+    ) -> FleetResult:
+        """``had_files``: whether a worker that misses the change may serve other files under the name."""
         self._on_change()
         workers = list(self._workers.values())
 
@@ -194,6 +203,8 @@ class AdapterSync:
         done_count = sum(each == _DONE for each in results.values())
         action = "loaded" if change.path else "unloaded"
         logger.info("The LoRA adapter %r is %s on %d of %d workers.", change.name, action, done_count, len(workers))
+        if had_files and 0 < done_count < len(workers):
+            await asyncio.sleep(MAX_REPORT_AGE_S)  # until no other router sends requests to those that have missed it
         if failures := [f"{url}: {each.error_message}" for url, each in results.items() if each.result == "failed"]:
             message = f"the adapter is {action} on {done_count} of {len(workers)} workers. {failures[0]}"
             return FleetResult(HTTPStatus.INTERNAL_SERVER_ERROR, message, results)

@@ -11,7 +11,6 @@ import logging
 import math
 import re
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
@@ -111,6 +110,8 @@ class WorkerAdapters:
         self._lifecycle: GroupLifecycle | None = None
         self._reading = asyncio.Lock()
         self._reads_begun = 0
+        #: monotonic time at which the last read began; inf if it has failed, because no request should wait for another
+        self._read_at = math.inf
         self._listing = _ListingParser()
         self._applying = asyncio.Lock()
         self._closed: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -158,9 +159,27 @@ class WorkerAdapters:
         earlier_reads = self._reads_begun
         async with self._reading:
             if self._reads_begun == earlier_reads:
-                self._reads_begun += 1
-                with suppress(OSError, msgspec.DecodeError):
-                    await (self._read_report() if self.keeps_versions else self._read_listing())
+                await self._read()
+
+    def has_report_before(self, moment: float) -> bool:
+        """Whether the worker's last report may lack a change that it had applied by ``moment``."""
+        return self.keeps_versions and self._read_at < moment
+
+    async def renew_report(self, moment: float) -> None:
+        """Read, unless a read has begun since ``moment``."""
+        async with self._reading:
+            if self.has_report_before(moment):
+                await self._read()
+
+    async def _read(self) -> None:
+        self._reads_begun += 1
+        began_at = clock.monotonic()
+        try:
+            await (self._read_report() if self.keeps_versions else self._read_listing())
+        except (OSError, msgspec.DecodeError):
+            self._read_at = math.inf
+        else:
+            self._read_at = began_at
 
     async def _read_report(self) -> None:
         status, body = await get(self.http, f"{REPORT_PATH}?known={self._source or ''}")
