@@ -439,7 +439,7 @@ async def test_poll_and_placement_do_not_grow_with_the_adapters(are_ours: bool, 
             async with in_front_of(workers) as ours:
                 await begin(ours, "0").end()
                 polled, received = ours.core.workers._monitors[0], workers[0].lora.polled_bytes
-                poll = await lines_run_by(lambda: asyncio.gather(*(polled._poll(responds=True) for _ in range(10))))
+                poll = sum([await lines_run_by(lambda: polled._poll(responds=True)) for _ in range(10)])
                 assert workers[0].lora.polled_bytes == received
                 return [poll, await lines_run_by(lambda: asyncio.gather(*(begin(ours, "1").end() for _ in range(10))))]
 
