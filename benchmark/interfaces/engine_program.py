@@ -1,6 +1,6 @@
 """An offline engine that takes its calls over HTTP, so that the benchmark can drive it as it drives a server.
 
-python benchmark/interfaces/engine_program.py {SGLang,Kevlar} PORT ARGUMENTS_AS_JSON
+python benchmark/interfaces/engine_program.py {SGLang,Kevlar,before} PORT ARGUMENTS_AS_JSON
 """
 
 from __future__ import annotations
