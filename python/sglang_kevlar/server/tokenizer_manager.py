@@ -389,7 +389,11 @@ class KevlarTokenizerManager(AdminMixin, OutputMixin, LargeBatches):
                 self.failover.sessions.group_of(obj)
             except InvalidRequestError as error:
                 raise _refused(error) from None
-            self._submit(obj, probed_group.get())
+            # SGLang sends a batch of texts one by one. Each request with media has an iteration of its own.
+            call = _current_call.get()
+            continues_batch = call is not None and bool(call.requests) and obj.mm_inputs is None
+            with sending_together(self.failover.groups.channels.values()) if continues_batch else nullcontext():
+                self._submit(obj, probed_group.get())
         elif isinstance(obj, BatchTokenizedGenerateReqInput | BatchTokenizedEmbeddingReqInput):
             self._check(obj)
             with sending_together(self.failover.groups.channels.values()):

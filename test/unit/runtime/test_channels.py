@@ -94,6 +94,25 @@ async def test_a_scheduler_finds_all_messages_of_a_batch_once_it_finds_the_first
 
 
 @pytest.mark.io
+async def test_the_batches_of_one_loop_iteration_become_one_message_without_a_further_send():
+    with tempfile.TemporaryDirectory() as directory:
+        paths = Paths(directory)
+        channel = channel_of(paths, 1)
+        group = zmq.Context().socket(zmq.PULL)
+        group.connect(paths.channel(0, 1, "scheduler"))
+        assert await channel.connected()
+        for size in (3, 2):
+            for number in range(size):
+                with channels.sending_together([channel]):
+                    channel.send(AbortReq(rid=str(number)))
+            await asyncio.sleep(0)
+            assert group.poll(5000)
+            assert len(group.recv_multipart()) == size
+        channel.close()
+        group.close(linger=0)
+
+
+@pytest.mark.io
 async def test_connecting_times_out_if_the_group_never_connects(monkeypatch):
     monkeypatch.setattr(channels, "CONNECT_TIMEOUT_S", 0.1)
 

@@ -76,8 +76,10 @@ class GroupChannel(Channel):
         self._readable = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._outputs.FD, self._on_readable)
-        #: the messages that wait for the end of `batching`; None outside of it
-        self._batch: list[Any] | None = None
+        #: True inside `sending_together`
+        self.is_batching = False
+        #: the messages that wait for the next loop iteration, or for a message that is sent on its own
+        self._batch: list[Any] = []
 
     def assigns_shadow(self) -> bool:
         return self._assigns_shadow
@@ -94,26 +96,24 @@ class GroupChannel(Channel):
         if self.closed:
             return
         try:
-            if self._batch is None:
+            if not self.is_batching:
+                if self._batch:
+                    self._send_batch()
                 io_struct.sock_send(self._requests, message, zmq.NOBLOCK)
-            elif self._batch or self._requests.poll(0, zmq.POLLOUT):
+            elif self._batch:
                 self._batch.append(message)
+            elif self._requests.poll(0, zmq.POLLOUT):
+                self._batch.append(message)
+                self._loop.call_soon(self._send_batch)
             else:
                 raise zmq.Again
         except zmq.Again:
             raise ChannelFullError(f"worker group {self.group} (epoch {self.epoch}) does not read its input") from None
 
-    @contextlib.contextmanager
-    def batching(self) -> Iterator[None]:
-        """What the block sends becomes the parts of one ZMQ message, which a scheduler finds all at once."""
-        batch = self._batch = []
-        try:
-            yield
-        finally:
-            self._batch = None
-            self._send_as_one(batch)
-
-    def _send_as_one(self, batch: list[Any]) -> None:
+    def _send_batch(self) -> None:
+        """Send the waiting messages as the parts of one ZMQ message, which a scheduler finds all at once."""
+        batch = self._batch
+        self._batch = []
         if self.closed:
             return
         # The socket was writable, so it refuses only if the scheduler has exited since.
@@ -159,9 +159,15 @@ class GroupChannel(Channel):
 
 @contextlib.contextmanager
 def sending_together(channels: Iterable[Channel]) -> Iterator[None]:
-    """Each group of this host gets its requests of a batch in one step, so that it can prefill them together."""
-    with contextlib.ExitStack() as stack:
-        for channel in channels:
-            if isinstance(channel, GroupChannel):
-                stack.enter_context(channel.batching())
+    """Send each group of this host one message with all that such blocks have for it in this loop iteration.
+
+    The group can then prefill those requests together, and the threads of ZMQ on both sides wake up only once.
+    """
+    local = [channel for channel in channels if isinstance(channel, GroupChannel)]
+    for channel in local:
+        channel.is_batching = True
+    try:
         yield
+    finally:
+        for channel in local:
+            channel.is_batching = False
