@@ -463,6 +463,7 @@ class Dispatcher(Generic[RequestT]):
         entry = request.entry
         # A stream that still runs has its KV replicated by its group.
         is_replicated = entry.attempt is not None and entry.had_token
+        has_choice = len(self.groups.channels) > 1  # reading all fields takes as long as the rest of a placement
         return Demand(
             cause,
             entry.context_tokens,
@@ -470,7 +471,7 @@ class Dispatcher(Generic[RequestT]):
             request.blocks,
             request.adapter,
             role_for(entry),
-            request.needs_exact_group,
+            has_choice and request.needs_exact_group,
             request.preferred_group,
             self.groups.shadow_holder(entry.attempt.group) if entry.attempt and is_replicated else request.kv_holder,
             brings_kv=cause is Cause.HANDOFF,

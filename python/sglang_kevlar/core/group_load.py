@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
@@ -83,7 +83,8 @@ class GroupLoad:
     tokens: int = 0
     #: with how many LoRA adapters it runs requests at once, of which the base model is one; 0 if it has no limit
     adapter_slots: int = 0
-    adapters: Counter[str | None] = field(default_factory=Counter)
+    #: how many requests use each adapter that is in use
+    adapters: dict[str | None, int] = field(default_factory=dict)
     #: how many of this frontend's requests have ended on it
     ended_requests: int = 0
     #: ``requests`` at the last polls, because a group's load report is as old as that
@@ -144,7 +145,8 @@ class GroupLoad:
     def add(self, tokens: int, adapter: str | None) -> None:
         self.requests += 1
         self.tokens += tokens
-        self.adapters = self.adapters + Counter([adapter])  # not in place, because a drain plans with copies
+        # Not in place, because a drain plans with copies.
+        self.adapters = self.adapters | {adapter: self.adapters.get(adapter, 0) + 1}
 
     def excess(self, tokens: int) -> float:
         """With one more request of ``tokens``: by what share the group would exceed its KV pool or its places."""

@@ -7,7 +7,7 @@ import heapq
 import logging
 import math
 import statistics
-from collections import Counter, OrderedDict, defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from random import Random
 
@@ -212,7 +212,9 @@ class RequestRouter:
         load.requests -= 1
         load.ended_requests += has_ended
         load.tokens -= tokens
-        load.adapters -= Counter([adapter])
+        users = load.adapters.pop(adapter, 0)
+        if users > 1:
+            load.adapters[adapter] = users - 1
         unused_s = tail_cost(unused_tokens, tokens) * load.speed.prefill_token_s
         load.prefills_end_at = load.prefills_end_at - unused_s if load.requests else 0
         assert load.requests >= 0 and load.tokens >= 0, f"load of group {group} below zero"

@@ -7,6 +7,7 @@ import pickle
 import secrets
 from array import array
 from collections.abc import Hashable
+from functools import cached_property
 from hashlib import blake2b
 from typing import Any, Protocol, TypeAlias
 
@@ -98,7 +99,7 @@ class SglangRequest(InFlight):
             self._blocks = block_hashes(tokens, namespace)
         return self._blocks
 
-    @property
+    @cached_property
     def needs_exact_group(self) -> bool:
         """Whether the request has a field whose state a resume through SGLang's HTTP API would lose."""
         if not isinstance(self.message, TokenizedGenerateReqInput):
