@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -15,8 +17,8 @@ from kevlar_testing.sim.controllers_replica import Poison
 from kevlar_testing.sim.routed_pods import Client, RoutedFleet, play_routed
 from kevlar_testing.sim.seeds import assert_bug_is_detected
 from kevlar_testing.sim.siblings_pod import Pod
-from sglang_kevlar.config.plan import KevlarArgs
 from sglang_kevlar.core import rebalance
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.pod_protocol.request_report import ATTEMPT_HEADER, FrontendRequests
 from sglang_kevlar.router.workers import pod_requests
@@ -25,13 +27,14 @@ from sglang_kevlar.siblings.borrower import Borrower
 pytestmark = pytest.mark.gate
 slow = pytest.mark.slow
 
-MAX_REDIRECTS = KevlarArgs().max_redirects
 IN_PREFILL = Poison("aborts", from_length=None)
 HANGS_PREFILL = Poison("hangs", from_length=None)
+SOON = Poison("aborts")
+LATE = Poison("aborts", survives=40)
 POISONS = [
     pytest.param(IN_PREFILL, id="aborts its prefill"),
-    pytest.param(Poison("aborts"), id="aborts a decode step", marks=slow),
-    pytest.param(Poison("aborts", survives=40), id="aborts long after each resume", marks=slow),
+    pytest.param(SOON, id="aborts a decode step", marks=slow),
+    pytest.param(LATE, id="aborts long after each resume", marks=slow),
     pytest.param(Poison("raises", from_length=None), id="raises", marks=slow),
     pytest.param(HANGS_PREFILL, id="hangs its prefill", marks=slow),
     pytest.param(Poison("hangs"), id="hangs a decode step", marks=slow),
@@ -58,8 +61,9 @@ def test_router_and_siblings_together_are_no_worse_with_further_seeds(story: rou
         routed_faults.simulate(story, seed)
 
 
-def never_resuming(self: pod_requests.PodRequests, report: Any, requests: list[InFlight], *_: Any) -> list[InFlight]:
-    return requests
+def never_resuming(self: pod_requests.PodRequests, report: Any, requests: list[InFlight], *_: Any) -> None:
+    for request in requests:
+        request.refusal_to_move = Failure(500, "given up", "poison")
 
 
 #: each with the story and a seed that notice it, and what they say
@@ -108,37 +112,77 @@ def test_poison_takes_down_two_of_12_pods(poison: Poison, is_stream: bool) -> No
 
 
 @slow
-@pytest.mark.parametrize(
-    ("poison", "is_stream", "victims"),
-    [
-        pytest.param(IN_PREFILL, True, 3, id="in the prefill of a stream"),
-        pytest.param(IN_PREFILL, False, 3, id="in a prefill"),
-        pytest.param(Poison("aborts", survives=40), False, 3, id="before the response"),
-        pytest.param(Poison("aborts"), True, 4, id="soon after each resume"),
-        pytest.param(Poison("aborts", survives=40), True, MAX_REDIRECTS + 1, id="long after each resume"),
-    ],
-)
-def test_poison_that_ends_whole_containers_is_bounded(poison: Poison, is_stream: bool, victims: int) -> None:
+@streamed_or_not
+@pytest.mark.parametrize("poison", [IN_PREFILL, SOON, LATE], ids=["in its prefill", "soon after a resume", "later"])
+def test_poison_that_ends_whole_containers_takes_down_three_of_12_pods(poison: Poison, is_stream: bool) -> None:
     async def scenario(routed: RoutedFleet) -> None:
         routed.fleet.containers_die_whole = True
-        assert len({*(await poison_under_load(routed, poison, is_stream)).victims}) <= victims
+        assert len((await poison_under_load(routed, poison, is_stream)).victims) <= 3
 
     play_routed(scenario, pods=12)
+
+
+@asynccontextmanager
+async def only_pods(routed: RoutedFleet, count: int) -> AsyncIterator[None]:
+    """Within the block, only the first ``count`` pods get requests."""
+    others = range(count, len(routed.fleet.pods))
+    for group in others:
+        await routed.router.core.drain_group(group, 0)
+    yield
+    for group in others:
+        await routed.router.core.undrain_group(group)
 
 
 @slow
-def test_an_innocent_stream_survives_the_loss_of_its_pod_after_every_40_tokens() -> None:
-    """The router sees the same as with poison that ends containers, so a lower bound for that would end this stream."""
+@pytest.mark.parametrize(
+    ("poison", "pods", "victims"),
+    [
+        pytest.param(LATE, 8, 3, id="a pod for each suspect"),
+        pytest.param(SOON, 5, 3, id="fewer pods, and short trials"),
+        pytest.param(LATE, 5, 4, id="fewer pods, and no short trial"),
+    ],
+)
+def test_streams_that_have_lost_two_pods_with_the_poison_are_told_apart(
+    poison: Poison, pods: int, victims: int
+) -> None:
+    async def scenario(routed: RoutedFleet) -> None:
+        fleet, core = routed.fleet, routed.router.core
+        fleet.containers_die_whole = True
+        choose = core.failover.groups.router.choose
+        # As with a holder of their KV, all requests prefer the same pod.
+        core.failover.groups.router.choose = lambda demand, loads: choose(demand, [*loads][:1])
+        innocent = [routed.ask(250) for _ in range(5)]
+        await asyncio.sleep(1)
+        client = routed.ask_poison(poison)
+        await routed.finish()
+        assert all(each.is_right and each.sent_to[:2] == client.victims[:2] for each in innocent)
+        assert len(client.victims) == victims and b"is not given to another" in client.exchange.body
+
+    play_routed(scenario, pods=pods)
+
+
+@slow
+@pytest.mark.parametrize("announcement", ["drain", "shutdown"])
+def test_a_stream_survives_two_sudden_losses_of_its_pod_and_any_announced_ones(announcement: str) -> None:
+    async def announce(routed: RoutedFleet, pod: Pod) -> None:
+        if announcement == "drain":
+            await routed.router.core.drain_group(routed.fleet.pods.index(pod), 1000)
+        else:
+            routed.fleet.spawn(pod.terminate())
+            await asyncio.sleep(2.5)
 
     async def scenario(routed: RoutedFleet) -> None:
-        client = routed.ask(40 * (MAX_REDIRECTS + 1))
-        for tokens in range(40, client.tokens, 40):
+        routed.router.core.failover.drainer._can_migrate = lambda _: False
+        client = routed.ask(400)
+        for loss, tokens in enumerate(range(40, client.tokens - 40, 60)):
             await routed.fleet.until(lambda due=tokens: len(tokens_of(client.exchange)) >= due, "the stream goes on")
+            if loss >= 2:
+                await announce(routed, client.sent_to[-1])
             client.sent_to[-1].exit()
         await routed.finish()
-        assert client.is_right and len(client.sent_to) == MAX_REDIRECTS + 1
+        assert client.is_right and len(client.sent_to) == 7
 
-    play_routed(scenario, pods=12)
+    play_routed(scenario, pods=8)
 
 
 def test_a_pod_does_not_lend_a_suspect_from_another_pod_whatever_its_client_says(monkeypatch) -> None:
@@ -209,18 +253,26 @@ def test_a_drain_leaves_a_quarantined_request_on_its_pod() -> None:
 
 @slow
 @pytest.mark.parametrize("cause", ["hold timeout", "shutdown"])
-def test_a_request_leaves_a_quarantine_once_at_most(cause: str) -> None:
+@pytest.mark.parametrize(("suspects", "victims"), [(1, 2), (2, 3)])
+def test_only_requests_that_share_a_quarantine_leave_it_and_only_once(suspects: int, victims: int, cause: str) -> None:
     async def scenario(routed: RoutedFleet) -> None:
         fleet = routed.fleet
         fleet.restart_s = 10_000
         for pod in fleet.pods:
             pod.actor.dispatcher.waiting.queue.timeout_s = 20
-        client = await quarantine_poison(routed)
+        async with only_pods(routed, 1):
+            for pod in fleet.pods[2:]:
+                pod.siblings.lender._fits = lambda *_: False
+            bystanders = [routed.ask(200) for _ in range(suspects - 1)]
+            client = routed.ask_poison(SOON)
+            await fleet.until(lambda: len(client.victims) == 2, "the second crash")
+        await asyncio.sleep(3)
         while cause == "shutdown" and not client.exchange.task.done():
             await client.sent_to[-1].terminate()
             await asyncio.sleep(5)
         await routed.finish()
-        assert len({*client.victims}) == 3 and b'"error"' in client.exchange.body
+        assert len({*client.victims}) == victims and b'"error"' in client.exchange.body
+        assert all(len(each.sent_to) == 2 for each in bystanders)
 
     play_routed(scenario, pods=6)
 

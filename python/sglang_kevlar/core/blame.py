@@ -15,6 +15,8 @@ the default --poison-deaths of 2:
 * A request is to blame if its group fails while it runs alone, in a batch that is as small as it can be. The other
   requests are then cleared of its incidents, and get those failovers back.
 * A request whose failures are further apart is tried with its last failover, for as long as its longest gap.
+* Our pods outlive their replicas, so a router counts the losses of whole pods however far apart they are. Requests
+  that were in two go to different pods. The only one that is in a third is to blame; several get such a last trial.
 * An incident during an audit's probe is a strike too, but singles out no request: the probe may be the cause.
 * A failure soon after a reset is blamed on no request, and costs none a failover: the reset may be the cause.
 
@@ -24,6 +26,7 @@ In a fleet, all of this only makes a refusal pending, until `core.proof` confirm
 from __future__ import annotations
 
 import logging
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -148,6 +151,8 @@ class PoisonDetector:
         incident.is_borrowed = lifecycle.known.is_borrowed
         if loss.kind == "exit" and not (lifecycle.known.is_supervised or incident.is_borrowed):
             incident.is_server_gone = True
+            was_announced = bool(lifecycle.ending or lifecycle.known.drains)
+            incident.is_pod_lost = lifecycle.sibling is not None and not was_announced
         # Asked before the strikes, which change the standings.
         on_trial = next((request for request in requests if self._was_on_trial(request, incident)), None)
         was_isolated = on_trial is not None and self.standing(on_trial) is SuspectState.NEEDS_ISOLATION
@@ -158,7 +163,10 @@ class PoisonDetector:
         incident.has_sole_suspect = sum(not request.is_probe for request in suspects) == 1
         self._weigh_canary(incident, suspects)
         has_unknown_requests = incident.id in self._probed or incident.is_borrowed
-        prime_suspect = None if has_unknown_requests else self._single_out(incident, suspects, on_trial)
+        in_all_pod_losses = self._only_one_in_pod_losses(incident, suspects)
+        prime_suspect = None
+        if not has_unknown_requests:
+            prime_suspect = self._single_out(incident, suspects, in_all_pod_losses or on_trial)
         _log_verdict(incident, loss, len(suspects), prime_suspect)
         if prime_suspect is None or incident.facts.was_recently_reset or incident.identified is not None:
             return
@@ -168,7 +176,7 @@ class PoisonDetector:
         # A group of another primary frontend has not given the trial the smallest chunks.
         is_conclusive = was_isolated and not self.limits.awaits_smaller_chunks(incident)
         has_failed_last_trial = prime_suspect is on_trial and (is_conclusive or has_no_failover_left)
-        if has_no_other_cause or has_failed_last_trial:
+        if has_no_other_cause or has_failed_last_trial or prime_suspect is in_all_pod_losses:
             self._hold_for_verdict(prime_suspect, incident, requests)
 
     def on_relief(self, group: int, epoch: int, requests: Iterable[InFlight], began_at: float) -> None:
@@ -326,6 +334,10 @@ class PoisonDetector:
 
     def has_streak(self, request: InFlight) -> bool:
         return bool(self._streak(request))
+
+    def may_end_pods(self, request: InFlight) -> bool:
+        """Whether the request is to blame if one more pod is lost, and no other such request is on it."""
+        return len(_pod_losses(request)) >= self._trial_streak
 
     def longest_run_s(self, request: InFlight) -> float:
         """For how long a request that needs a trial ran before a failure, after it had resumed."""
@@ -491,10 +503,14 @@ class PoisonDetector:
             streak.append(strikes.pop())
         return streak[::-1]
 
+    def _has_lost_too_many_pods(self, request: InFlight) -> bool:
+        return len(_pod_losses(request)) > self._trial_streak
+
     def _is_last_try(self, request: InFlight) -> bool:
-        if len(request.entry.strikes) <= self._trial_streak or self._journal.attempts_left(request.entry) > 0:
+        if len(request.entry.strikes) <= self._trial_streak:
             return False
-        return len(_evidence_against(request)) > self._trial_streak
+        is_at_limit = self._journal.attempts_left(request.entry) <= 0 or self._has_lost_too_many_pods(request)
+        return is_at_limit and len(_evidence_against(request)) > self._trial_streak
 
     def _trial_strikes(self, request: InFlight) -> list[Strike]:
         """The strikes that a trial is about. There are none once the request has passed it."""
@@ -515,12 +531,12 @@ class PoisonDetector:
     def _was_alone(self, request: InFlight, suspects: list[InFlight]) -> bool:
         return self._sees_all_requests and all(each is request or each.is_probe for each in suspects)
 
-    def _single_out(self, incident: Incident, suspects: list[InFlight], on_trial: InFlight | None) -> InFlight | None:
-        """Mark the strike of the one request that an incident points at, if there is one."""
+    def _single_out(self, incident: Incident, suspects: list[InFlight], foremost: InFlight | None) -> InFlight | None:
+        """Mark the strike of the one request that an incident points at: ``foremost``, if that is a suspect."""
         without_token = self._only_one_without_token(suspects)
         repeaters = [request for request in suspects if len(self._streak(request)) > self._trial_streak]
-        if on_trial is not None and on_trial in suspects:
-            request = on_trial
+        if foremost is not None and foremost in suspects:
+            request = foremost
         elif without_token is not None:
             request = without_token
             incident.has_prime_suspect = all(strike.is_before_token for strike in self._streak(request, 0))
@@ -541,6 +557,17 @@ class PoisonDetector:
         strikes = [strike for strike in self._streak(request, 0) if strike.stage is not Stage.INTAKE]
         return request if len(strikes) >= self._poison_deaths else None
 
+    def _only_one_in_pod_losses(self, incident: Incident, suspects: list[InFlight]) -> InFlight | None:
+        """The one suspect that has lost the most pods, if those are too many. One that passed its trial is no rival."""
+        if not (incident.is_pod_lost and self._sees_all_requests):
+            return None
+        losses = {request: len(_pod_losses(request)) for request in suspects if self._has_lost_too_many_pods(request)}
+        most = max(losses.values(), default=0)
+        repeaters = [request for request, count in losses.items() if count == most]
+        untried = [request for request in repeaters if not -math.inf < request.tried_until < incident.began_at]
+        candidates = untried or repeaters
+        return candidates[0] if len(candidates) == 1 else None
+
     def _hold_for_verdict(self, request: InFlight, incident: Incident, on_group: Sequence[InFlight]) -> None:
         self._likely_poison[request] = incident
         for other in on_group:
@@ -554,6 +581,10 @@ class PoisonDetector:
             groups = ", ".join(str(strike.incident.group) for strike in streak)
             died = f"worker groups {groups} died one after the other {_how(streak)}; it is not given to another group"
             return Failure(500, f"request {rid}: {died}", "poison")
+        if self._has_lost_too_many_pods(request):
+            groups = ", ".join(str(incident.group) for incident in _pod_losses(request))
+            exited = f"the servers of worker groups {groups} exited while running it; it is not given to another group"
+            return Failure(500, f"request {rid}: {exited}", "poison")
         if self._journal.attempts_left(request.entry) < 0:
             return Failure(500, f"request {rid}: moved {self._max_redirects} times, the limit", "redirect_limit")
         return None
@@ -561,7 +592,8 @@ class PoisonDetector:
     def _refuse_proven(self, request: InFlight, strike: Strike) -> PoisonRefusal:
         assert strike.refusal is not None
         streak = self._streak(request)
-        strikes = _evidence_against(request) if strike.refusal.kind == "redirect_limit" else streak
+        is_for_all_strikes = strike.refusal.kind == "redirect_limit" or self._has_lost_too_many_pods(request)
+        strikes = _evidence_against(request) if is_for_all_strikes else streak
         incidents = [each.incident for each in strikes]
         # A fault that has let the prefill pass might strike any request.
         if strike.incident.identified is None and not all(each.is_before_token for each in streak):
@@ -583,6 +615,12 @@ def _evidence_against(request: InFlight) -> list[Strike]:
     """The request's strikes that are evidence, and have the site of the last such strike."""
     strikes = [strike for strike in request.entry.strikes if strike.is_evidence]
     return [strike for strike in strikes if strike.incident.facts.site == strikes[-1].incident.facts.site]
+
+
+def _pod_losses(request: InFlight) -> list[Incident]:
+    """The losses of whole pods that the request may have caused."""
+    incidents = (strike.incident for strike in request.entry.strikes if strike.is_evidence)
+    return [incident for incident in incidents if incident.is_pod_lost and not incident.is_common]
 
 
 def _is_fresh(request: InFlight) -> bool:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -496,9 +497,19 @@ class Dispatcher(Generic[RequestT]):
             return request.preferred_group
         admitting = self.waiting.admitting(request)
         demand = self.demand(request, Cause.FAILOVER if request.entry.redirects else Cause.ARRIVAL)
-        group = self.groups.router.choose(demand, candidates.values() if admitting is None else admitting)
+        loads = candidates.values() if admitting is None else admitting
+        if request.entry.strikes and self.detector.may_end_pods(request):
+            loads = self._with_fewest_suspects(loads)
+        group = self.groups.router.choose(demand, loads)
         assert group is not None, "asked only while a group serves"
         return group
+
+    def _with_fewest_suspects(self, loads: Collection[GroupLoad]) -> list[GroupLoad]:
+        """Keep apart the requests that `PoisonDetector.may_end_pods`, so that the next loss points at one of them."""
+        placed = (request for rid in self.redirected if (request := self.in_flight[rid]).entry.attempt is not None)
+        suspects = Counter(request.attempt.group for request in placed if self.detector.may_end_pods(request))
+        fewest = min(suspects[load.lifecycle.group] for load in loads)
+        return [load for load in loads if suspects[load.lifecycle.group] == fewest]
 
     def relocate(self, request: RequestT, cause: Cause, group: int | None = None) -> None:
         """Take a request off its group, unless the fence has, and send it to ``group``.
@@ -561,6 +572,9 @@ class Dispatcher(Generic[RequestT]):
         entry = request.entry
         if request.abort_requested:
             self.end_aborted(request, self.make_abort(rid=entry.rid))
+            return
+        if request.refusal_to_move is not None:
+            self.refuse(request, request.refusal_to_move)
             return
         if self.eligibility.must_start_again(request):
             self._drop_output(request)

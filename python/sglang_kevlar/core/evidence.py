@@ -146,6 +146,8 @@ class Incident:
     is_borrowed: bool = False
     #: whether that other server, or an external worker, has gone whole, as with a reclaimed node
     is_server_gone: bool = False
+    #: Whether it was one of our pods, and had announced no shutdown and was not drained. A pod outlives its replicas.
+    is_pod_lost: bool = False
     #: Whether a request that has never had a token was in its prefill here, and in a failure of another server too.
     #: The requests that were decoding are then not quarantined for this incident (`siblings.borrower`).
     has_prefill_suspect: bool = False

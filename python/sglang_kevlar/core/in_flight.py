@@ -157,6 +157,8 @@ class InFlight(ABC):
         self.may_carry_slowness = False
         #: in a router: what its workers have last said about its attempts there
         self.pod_reports: dict[Attempt, RequestReport] = {}
+        #: in a router: what its client is told if its worker gives it up now, because no further one may get it
+        self.refusal_to_move: Failure | None = None
         #: in a router: the attempt that its worker's last report has covered, and until when it is offered (monotonic)
         self.offer: tuple[Attempt, float] | None = None
 

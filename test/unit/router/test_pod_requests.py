@@ -73,7 +73,7 @@ async def test_a_request_stays_a_suspect_when_a_pod_without_a_replica_names_it_n
         await eventually(lambda: not lifecycle.sibling.requests)
         assert [each.pod_report for each in ours.failover.dispatcher.in_flight.values()] == [QUARANTINED]
         await ours.workers[0].die()
-        assert await result == RIGHT and ours.workers[1].attempts[0].is_suspect
+        assert "only suspect" in (await result).message and ours.tries == [1, 0]
 
 
 async def test_a_pod_that_hangs_keeps_a_quarantined_request_only_for_the_hold_timeout(fleet) -> None:
@@ -82,8 +82,8 @@ async def test_a_pod_that_hangs_keeps_a_quarantined_request_only_for_the_hold_ti
         await report(ours, QUARANTINED)
         ours.workers[0].hangs = True
         await asyncio.sleep(3)
-        assert ours.tries == [1, 0]
-        assert await result == RIGHT and ours.failovers == ["hang"] and ours.workers[1].attempts[0].is_suspect
+        assert not result.done()
+        assert "only suspect" in (await result).message and ours.failovers == ["hang"] and ours.tries == [1, 0]
 
 
 @pytest.mark.parametrize("stream", [True, False], ids=["streamed", "whole"])

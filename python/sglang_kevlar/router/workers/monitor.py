@@ -591,8 +591,7 @@ class WorkerMonitor:
         if drainer is not None and self._pod_requests.is_news(report):
             requests = drainer.dispatcher.requests_on(lifecycle.group, lifecycle.epoch)
             is_healthy = not lifecycle.suspicions
-            for request in self._pod_requests.note(report, requests, is_healthy, clock.monotonic()):
-                drainer.dispatcher.journal.forbid_resume(request.entry, "it was in failures of three servers")
+            self._pod_requests.note(report, requests, is_healthy, clock.monotonic())
 
     async def _poll_sibling_report(self) -> None:
         """For a decision that cannot wait for the next poll."""

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from sglang_kevlar.config.plan import KevlarArgs
+from sglang_kevlar.core.failure import Failure
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.pod_protocol.request_report import RouterAttempt
 from sglang_kevlar.pod_protocol.sibling_report import SiblingReport
@@ -37,6 +38,8 @@ class PodRequests:
         self._has_reports = False
         #: the wire ids of the requests that it has named as `RequestReport.is_quarantined`
         self.quarantined: set[str] = set()
+        #: The names of all that it has quarantined since it last had none, also for other routers; two at most.
+        self._in_quarantine: set[str] = set()
         #: of those that it has named as lent, by wire id
         self._lent: dict[str, _Progress] = {}
 
@@ -57,13 +60,10 @@ class PodRequests:
     def expect_news(self) -> None:
         self._has_reports = True
 
-    def note(self, of_pod: SiblingReport, requests: Iterable[InFlight], is_healthy: bool, now: float) -> list[InFlight]:
-        """Give each of the worker's ``requests`` its report. One that makes no progress does not count as lent.
-
-        Returns those that are quarantined here, after another pod has given them up in quarantine.
-        """
+    def note(self, of_pod: SiblingReport, requests: Iterable[InFlight], is_healthy: bool, now: float) -> None:
+        """Give each of the worker's ``requests`` its report. One that makes no progress does not count as lent."""
         self._has_reports = bool(of_pod.requests or of_pod.offered) or not is_healthy
-        quarantined_again = []
+        self._note_quarantine(of_pod, is_healthy)
         offered = set(of_pod.offered or ())
         self.quarantined.clear()
         lent_before, self._lent = self._lent, {}
@@ -71,6 +71,7 @@ class PodRequests:
             attempt = request.attempt
             name = self.name_of(attempt.wire_rid)
             request.offer = attempt, now + OFFER_VALID_S if name in offered else -math.inf
+            request.refusal_to_move = None
             earlier = request.pod_reports.pop(attempt, None)
             report = of_pod.requests.get(name)
             # A pod in trouble names all its requests. So this one has just ended there, and is not cleared.
@@ -80,8 +81,8 @@ class PodRequests:
                 continue
             if report.is_quarantined:
                 self.quarantined.add(attempt.wire_rid)
-                if any(each.is_quarantined for each in request.pod_reports.values()):
-                    quarantined_again.append(request)
+                if not of_pod.is_healthy:  # otherwise it may have passed its trial
+                    request.refusal_to_move = self._refusal_to_move(request)
             if report.lent_tokens is not None:
                 # A stream that has begun shows its progress itself, whatever the worker says.
                 tokens = request.delivered_tokens or report.lent_tokens
@@ -90,7 +91,23 @@ class PodRequests:
                 if now >= progress.due_at or of_pod.is_leaving:
                     report = replace(report, lent_tokens=None)
             request.pod_reports[attempt] = report
-        return quarantined_again
+
+    def _note_quarantine(self, of_pod: SiblingReport, is_healthy: bool) -> None:
+        names = [name for name, report in of_pod.requests.items() if report.is_quarantined]
+        if is_healthy and not names:
+            self._in_quarantine.clear()
+        elif len(self._in_quarantine) < 2:
+            self._in_quarantine.update(names[:2])
+
+    def _refusal_to_move(self, request: InFlight) -> Failure | None:
+        """Requests that were quarantined together get one more pod, because only a further failure tells them apart."""
+        if any(each.is_quarantined for each in request.pod_reports.values()):
+            why = "it was in failures of three servers"
+        elif len(self._in_quarantine) == 1:
+            why = "it was the only suspect in failures of two servers"
+        else:
+            return None
+        return Failure(500, f"request {request.entry.rid}: {why}; it is not given to another one", "poison")
 
     def _progress(self, request: InFlight, tokens: int, before: _Progress | None, now: float) -> _Progress:
         """The limits are those of a worker that hangs. At first the sibling may have to prefill the whole context."""
