@@ -585,9 +585,21 @@ class Dispatcher(Generic[RequestT]):
         if refusal is not None:
             self.refuse(request, refusal)
             return
+        if not is_served and (origin := self._origin_to_finish_on(request)) is not None:
+            self._dispatch(request, origin.group)
+            return
         self._hold_accepted(request)
         if not is_served:
             self.events.held(entry.rid)
+
+    def _origin_to_finish_on(self, request: RequestT) -> GroupLifecycle | None:
+        """The external worker that has handed over a stream which has not resumed since, if that worker still runs."""
+        origin = self.eligibility.origin_of(request)
+        if origin is None or origin.known.is_supervised or not origin.is_cordoned or origin.suspicions:
+            return None
+        has_not_resumed = bool(request.delivered_tokens) and not request.entry.had_token
+        is_unsuspected = self.detector.standing(request) in (SuspectState.FREE, SuspectState.PACED)
+        return origin if has_not_resumed and is_unsuspected and request.ran_on is not origin else None
 
     def start_again(self, request: RequestT) -> bool:
         """A request cannot be resumed. Returns whether it starts again, because its client has none of its tokens."""

@@ -18,6 +18,7 @@ from sglang_kevlar.core.group_source import Channel
 from sglang_kevlar.core.in_flight import InFlight
 from sglang_kevlar.core.placement import Cause
 from sglang_kevlar.core.planned_moves import PlannedMoves
+from sglang_kevlar.core.resumability import ResumeKind
 from sglang_kevlar.core.stall_relief import StallRelief
 
 #: seconds between two tries to migrate requests that stayed, because no other group served or could resume them
@@ -88,6 +89,8 @@ class Drainer:
             if channel.lifecycle.serves and not is_borrowing:
                 return len(requests)  # no other group serves, so they would come back
             going = [each for each in requests if self._has_target(each) and (as_lost or self._can_migrate(each))]
+            if _is_sound(channel.lifecycle) and not as_lost:
+                going = [each for each in going if _resumes_exactly(each, channel)]
             if targets := self._plan(channel, going):
                 ends_by_itself = channel.lifecycle.is_exiting or bool(channel.lifecycle.ending)
                 self._migrate(channel, targets, cause, "left" if ends_by_itself else "operator")
@@ -110,8 +113,7 @@ class Drainer:
 
     def _holds_on(self, request: InFlight, origin: GroupLifecycle) -> bool:
         """Whether a request of a draining group stays there until its target has accepted it."""
-        is_sound = not origin.is_stalled and "audit" not in origin.known.drains
-        return is_sound and self.is_due(origin) and self.planned.applies_to(request)
+        return _is_sound(origin) and self.is_due(origin) and self.planned.applies_to(request)
 
     def _risks_weights(self, request: InFlight) -> bool:
         """Whether the hold queue could send a stream to weights that it must not move to by choice."""
@@ -268,6 +270,15 @@ class Drainer:
     def _can_migrate(self, request: InFlight) -> bool:
         is_harmless = request.migrates_without_loss and not request.is_quarantined
         return is_harmless and self.dispatcher.eligibility.may_migrate(request)
+
+
+def _is_sound(lifecycle: GroupLifecycle) -> bool:
+    return not lifecycle.is_stalled and "audit" not in lifecycle.known.drains
+
+
+def _resumes_exactly(request: InFlight, origin: Channel) -> bool:
+    """Token mode lets go of a stream first, and what one external worker cannot resume, its origin cannot either."""
+    return not request.delivered_tokens or origin.resume_kind(request) is ResumeKind.EXACT
 
 
 def _has_time_left(lifecycle: GroupLifecycle) -> bool:

@@ -562,3 +562,26 @@ def test_a_stream_with_a_url_stays_in_a_drain_and_is_marked_after_a_crash(tmp_pa
         assert right(client) and world.approximate == is_linked
 
     play(script, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("sampling", "moved_answers"),
+    [
+        pytest.param({"presence_penalty": 0.5, "temperature": 1.0}, "any", id="it would change"),
+        pytest.param({"presence_penalty": 0.5, "temperature": 1.0}, "exact", id="it would be refused"),
+        pytest.param({"presence_penalty": 0.5}, "any", id="it would need a replay"),
+    ],
+)
+def test_a_drain_leaves_a_stream_that_no_worker_resumes_exactly(tmp_path, sampling: dict, moved_answers: str) -> None:
+    async def script(world: ExternalWorkerWorld, servers: list[StandIn]) -> None:
+        await world.serving(2)
+        stays, leaves = world.ask("s", [1, 2], group=0, **sampling), world.ask("l", [1, 3], group=0)
+        await world.until(lambda: stays.tokens and leaves.tokens)
+        servers[0].hangs = True
+        GroupAdmin(world.actor, world.events, None).drain(0, 0, "operator")
+        assert await world.actor.drainer.migrate_away(0) == 1
+        servers[0].hangs = False
+        await world.until(lambda: stays.ended.is_set() and leaves.ended.is_set())
+        assert stays.reason["type"] == "length" and right(leaves) and world.approximate == 0
+
+    play(script, tmp_path, moved_answers=moved_answers)

@@ -177,6 +177,20 @@ async def test_a_stream_that_the_others_refuse_returns(
         assert await stream == RIGHT
 
 
+async def test_a_stream_returns_if_its_only_target_is_lost_before_its_first_token(siblings: Any) -> None:
+    async with siblings(2) as fleet:
+        stream, group, worker = await begin_stream(fleet)
+        target = fleet.workers[1 - group]
+        target.hangs = True
+        terminate(fleet, group)
+        await eventually(lambda: target.asked)
+        await target.die()
+        await eventually(lambda: len(worker.asked) == 2)
+        assert worker.open_handovers == 1
+        worker.hangs = False
+        assert await stream == RIGHT
+
+
 async def test_streams_stay_on_a_worker_that_shuts_down_and_does_not_get_the_call(siblings: Any) -> None:
     async with siblings() as fleet:
         stream, group, worker = await begin_stream(fleet)
