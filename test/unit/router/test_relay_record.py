@@ -43,7 +43,7 @@ from sglang_kevlar.router.relay.request import RelayedRequest
 from sglang_kevlar.router.relay.resume import sse
 from sglang_kevlar.router.relay.resume.transcript import TranscriptBudget
 from sglang_kevlar.router.shared.media import UNCHECKED_MEDIA
-from sglang_kevlar.router.workers import prefill_throttle, worker_channel
+from sglang_kevlar.router.workers import monitor, prefill_throttle, slow_polls, worker_channel
 
 pytestmark = [pytest.mark.gate, pytest.mark.io]
 
@@ -563,6 +563,31 @@ async def test_a_planned_move_asks_three_targets_and_none_after_a_crash(then, as
         proceed.set()
         assert (await response.end()).body == b"".join(GENERATED)
     assert sum(map(resumes, workers)) == asked
+
+
+async def test_a_pod_that_is_busy_with_a_resume_gets_a_longer_lease(monkeypatch):
+    proceed, unanswered = asyncio.Event(), []
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(monitor, "ENCODE_S_PER_MTOKEN", 20_000)
+
+    async def time_out(*_: object) -> None:
+        unanswered.append(True)
+        raise TimeoutError
+
+    pods = Pod(GENERATED, 20), Pod(GENERATED, 20, proceed)
+    async with fleet(*in_turn(*pods), lease=0.3) as (ours, workers):
+        response = asyncio.ensure_future(ours.ask_by_socket("/generate", {"input_ids": [0], "stream": True}))
+        await eventually(lambda: any(map(resumes, workers)))
+        (busy,) = (each for each in workers if resumes(each))
+        with monkeypatch.context() as blocked:
+            ask = slow_polls.SlowPolls.ask
+            blocked.setattr(
+                slow_polls.SlowPolls, "ask", lambda *call: (time_out if call[1].url == busy.url else ask)(*call)
+            )
+            await eventually(lambda: len(unanswered) > 10)
+        proceed.set()
+        assert (await response).content == b"".join(GENERATED)
+        assert len(await failovers(ours)) == 1
 
 
 async def test_a_stream_whose_origin_is_killed_during_the_move_fails_over_from_what_its_client_has():

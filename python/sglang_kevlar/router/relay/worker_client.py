@@ -39,6 +39,8 @@ RecordExchange: TypeAlias = AbstractAsyncContextManager[ServerConnection]
 _GENERATION_PATHS = ("/generate", "/v1/completions", "/v1/chat/completions")
 #: routes that run no model, so that a decode worker serves them without a prefill worker
 _TOKENIZER_PATHS = ("/v1/tokenize", "/tokenize", "/v1/detokenize", "/detokenize", "/v1/messages/count_tokens")
+#: A resume from a record keeps a pod's event loop as busy as a prompt of so many tokens does.
+_RESUME_COST_TOKENS = 1000
 #: The Responses API sends these before the request is queued.
 _OPENING_EVENTS = (b"event: response.created\n", b"event: response.in_progress\n")
 #: In the events of the native routes. It cannot match inside a JSON string.
@@ -189,6 +191,7 @@ class WorkerClient:
         """
         http, (resume_headers, lines) = self._http, record.resume_request()
         headers = http.header_lines(self._channel.http.key is not None) + resume_headers
+        self._channel.tokens_to_encode += _RESUME_COST_TOKENS
         exchange = self._exchange(http.method, http.path, http.target, headers, body, True, outputs, lines)
         async with exchange as (status, connection):
             self._check_refusal_cause(dict(connection.headers).get(RESUME_HEADER))

@@ -133,7 +133,7 @@ class WorkerChannel(QueuedChannel):
         self.partial_events = PartialEvents()
         #: Called once the worker has answered a poll that began after they were added.
         self.on_next_answer: list[Callable[[], None]] = []
-        #: Estimated tokens of all prompts so far that the worker had to tokenize.
+        #: Estimated tokens of all prompts so far that the worker had to tokenize, with an allowance for each resume.
         self.tokens_to_encode = 0
         #: Requests whose output is not being read, because their clients are slow.
         self.paused: set[str] = set()
