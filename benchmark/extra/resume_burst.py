@@ -8,6 +8,9 @@ Sibling pods with a cluster key run a tiny model. One of them has all streams, a
 tokens. A stream's stall is its longest gap between two reads from then on. The run fails if a stream fails, if its text
 changes after the signal, or if the router loses another pod.
 
+Attention is simulated (`sparse_attention`), so a stall has the time of the router and the pods' frontends, and next to
+none of a prefill.
+
 A checkout is that of another version. Give one to all three for a comparison, or to some of them for an upgrade.
 """
 
@@ -34,7 +37,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import report
 from options import parse_with_quick
-from servers import exit_on_sigterm, make_model
+from servers import ROOT, exit_on_sigterm, make_model
 from sglang_kevlar.config import keys
 from sglang_kevlar.verify.launch import START_TIMEOUT
 
@@ -52,6 +55,7 @@ PROMPTS = 4
 PROMPT_TOKENS = 64
 #: the longest wait for a read
 READ_TIMEOUT_S = 600
+SPARSE_ATTENTION = Path(__file__).resolve().parent / "sparse_attention"
 
 
 class Pod(NamedTuple):
@@ -108,9 +112,7 @@ def stream_of(path: str, number: int, tokens: int) -> Stream:
 
 
 def environment_of(checkout: Path | None) -> dict[str, str]:
-    if checkout is None:
-        return {}
-    return {"PYTHONPATH": str(checkout.resolve() / "python")}
+    return {"PYTHONPATH": f"{SPARSE_ATTENTION}:{(checkout or ROOT).resolve() / 'python'}"}
 
 
 @contextlib.contextmanager
@@ -125,7 +127,7 @@ def running_fleet(args: argparse.Namespace, logs: Path, streams: int, tokens: in
         pods: list[Any] = []
         for number, port in enumerate(ports):
             checkout = args.victim_checkout if number == VICTIM else args.survivor_checkout
-            options = {"env": shared | environment_of(checkout), "cold": checkout is not None}
+            options = {"env": shared | environment_of(checkout), "cold": True}
             server = Server(args.model, logs / f"pod{number}.log", *flags, groups=1, port=port, **options)
             stack.callback(server.stop)
             pods.append(Pod(server, server.url))
@@ -189,7 +191,7 @@ def table(values: list[dict[str, Any]]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", type=Path, help="model directory (default: a tiny random-weight Llama)")
+    parser.add_argument("--model", type=Path, help="a Llama's directory (default: a tiny one with random weights)")
     parser.add_argument("--loads", nargs="+", default=["64x8000", "500x100"], help="STREAMSxTOKENS at the signal")
     parser.add_argument("--signals", nargs="+", default=["SIGTERM", "SIGKILL"], choices=["SIGTERM", "SIGKILL"])
     parser.add_argument("--remaining", type=int, default=300, help="further tokens of each stream")
