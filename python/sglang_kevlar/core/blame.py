@@ -148,11 +148,7 @@ class PoisonDetector:
         """A group is lost, and its ``requests`` are about to be fenced. `take_refusals` has what follows."""
         previous = self._last_loss_of(loss.group)
         incident = self._note_loss(loss, now)
-        incident.is_borrowed = lifecycle.known.is_borrowed
-        if loss.kind == "exit" and not (lifecycle.known.is_supervised or incident.is_borrowed):
-            incident.is_server_gone = True
-            was_announced = bool(lifecycle.ending or lifecycle.known.drains)
-            incident.is_pod_lost = lifecycle.sibling is not None and not was_announced
+        _note_server(incident, loss, lifecycle)
         # Asked before the strikes, which change the standings.
         on_trial = next((request for request in requests if self._was_on_trial(request, incident)), None)
         was_isolated = on_trial is not None and self.standing(on_trial) is SuspectState.NEEDS_ISOLATION
@@ -609,6 +605,14 @@ class PoisonDetector:
         self.refused.add(request.digest(), failure.message)
         self.limits.on_poison_refused()
         return PoisonRefusal(request, failure, [incident.id for incident in incidents])
+
+
+def _note_server(incident: Incident, loss: GroupLost, lifecycle: GroupLifecycle) -> None:
+    """Record whether the lost group was another server's, and what has become of that server."""
+    incident.is_borrowed = lifecycle.known.is_borrowed
+    if loss.kind == "exit" and not (lifecycle.known.is_supervised or incident.is_borrowed):
+        incident.is_server_gone = True
+        incident.is_pod_lost = lifecycle.sibling is not None and not lifecycle.is_cordoned
 
 
 def _evidence_against(request: InFlight) -> list[Strike]:
