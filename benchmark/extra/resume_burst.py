@@ -5,8 +5,8 @@
     python benchmark/extra/resume_burst.py --router-checkout OLD --victim-checkout OLD --survivor-checkout OLD
 
 Sibling pods with a cluster key run a tiny model. One of them has all streams, and gets the signal when each has its
-tokens. A stream's stall is its longest gap between two reads from then on. The run fails if a stream fails, if its text
-changes after the signal, or if the router loses another pod.
+tokens. A stream's stall is its longest gap between two events from then on. The run fails if a stream fails, if its
+text changes after the signal, or if the router loses another pod.
 
 Attention is simulated (`sparse_attention`), so a stall has the time of the router and the pods' frontends, and next to
 none of a prefill.
@@ -91,7 +91,8 @@ class Stream:
         return said if isinstance(said, str) else said[0]
 
     def stall_s(self, since: float) -> float:
-        times = [since, *(at for at, _ in self.reads if at > since)]
+        """A keep-alive ends no stall."""
+        times = [since, *(at for at, data in self.reads if at > since and b"data:" in data)]
         return max((later - earlier for earlier, later in itertools.pairwise(times)), default=0.0)
 
 
