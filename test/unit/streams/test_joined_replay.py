@@ -77,6 +77,17 @@ def test_long_stream_resumes_twice_from_few_outputs(pod: ScriptedPod, restored: 
     assert len(restored) < TOKENS / 4
 
 
+@pytest.mark.parametrize("name", ["text", "reasoning", "completions", "messages"])
+def test_characters_of_several_tokens_are_joined_too(pod: ScriptedPod, restored: list[Any], name: str) -> None:
+    pod.word = lambda index: WORDS.get(index, "" if index % 3 else "語")
+    whole = CarriedStream(*REQUESTS[name]).continued(pod.url)
+    resumed = cut_at(whole, 40).continued(pod.url, record=cut_at(whole, -10).record)
+    assert cut_at(resumed, -10).events == cut_at(whole, -10).events
+    restored.clear()
+    assert cut_at(whole, -10).continued(pod.url).said() == whole.said()
+    assert len(restored) < TOKENS / 4
+
+
 @pytest.mark.parametrize("name", ["reasoning", "generate"])
 def test_record_that_is_far_ahead_gives_the_very_events_of_the_first_server(pod: ScriptedPod, name: str) -> None:
     whole = CarriedStream(*REQUESTS[name]).continued(pod.url)

@@ -4,7 +4,7 @@ An output costs as much in the endpoint as it did on the first server, so most o
 
 * **Runs of text.** The events of text or reasoning differ only in their text. A run of such outputs goes to the
   endpoint as one, and must come back as one such event with the joined text. That event is split into those of the
-  run, so every byte that the client has is still compared.
+  run, so every byte that the client has is still compared. A token that is part of a character has an empty text.
 * **Checkpoints.** ``/generate`` keeps no state between events, and each may repeat all earlier text. So its record says
   now and then which events were written so far (`Stamp.events`). Only those after the last checkpoint are compared.
 
@@ -33,8 +33,9 @@ WHOLE_MESSAGE_COST = 32
 OTHER_EVENTS = "it writes other events than the client has"
 #: how the names of the fields end in which events have text or reasoning
 _TEXT_FIELDS = (b"content", b'"text', b'"thinking')
-#: A parser may hold back text with one of these characters, because its markers begin with them.
-_has_marker_character = re.compile(r"[<\[{`\n◁]").search
+#: A parser may hold back text with one of these characters, because its markers begin with them. An endpoint may omit
+#: an empty text.
+_may_change = re.compile(r"[<\[{`\n◁]|^$").search
 _encode = msgspec.json.Encoder().encode
 
 
@@ -48,7 +49,7 @@ class _Template(NamedTuple):
     def of(cls, event: bytes, text: str) -> _Template | None:
         """None unless it is an SSE event with this text."""
         before, found, after = event.partition(b'":' + _encode(text))
-        has_text = bool(text and found) and before.endswith(_TEXT_FIELDS)
+        has_text = bool(found) and before.endswith(_TEXT_FIELDS)
         return cls(before + b'":', after) if has_text and after.endswith(b"\n\n") else None
 
     def events(self, texts: Sequence[str]) -> bytes:
@@ -67,7 +68,7 @@ class Replay:
         self._crc = 0
         #: whether the endpoint has an output from before the checkpoint
         self._is_skipping = False
-        #: the texts of the run that the endpoint has, until it has written their event
+        #: the texts of the events that the endpoint's run stands for, until it has written its event
         self._run: list[str] = []
         #: what the endpoint has written for the output that it has
         self._written: list[bytes] = []
@@ -75,6 +76,8 @@ class Replay:
         self._template: _Template | None = None
         #: the texts that came back unchanged with that template
         self._passed: set[str] = set()
+        #: whether the endpoint writes no event for an empty text
+        self._omits_empty_text = False
 
     def outputs(self) -> Iterator[Output]:
         """Ask for the next one only when the endpoint has handled the last one. Raises RestoreError."""
@@ -86,16 +89,20 @@ class Replay:
         is_in_text = False
         while at < len(outputs):
             self._written.clear()
-            run = self._run = self._run_from(at) if is_in_text else []
+            run = self._run_from(at) if is_in_text else []
             if run:
                 self.has_joined = True
+                self._run = list(filter(None, run)) if self._omits_empty_text else run
                 yield from _joined_by_request(outputs[at : at + len(run)])
                 if self._run:
                     raise RestoreError(OTHER_EVENTS)
             else:
                 output = outputs[at]
                 yield output if isinstance(output, Output) else Output([Text(*output)])
-                is_in_text = self._follow_template(_text_of(output))
+                if text := _text_of(output):
+                    is_in_text = self._follow_template(text)
+                else:
+                    is_in_text = is_in_text and text is not None and self._follow_empty_text()
             at += len(run) or 1
 
     def compare(self, body: bytes, has_more: bool) -> bytes:
@@ -151,25 +158,35 @@ class Replay:
         self._passed.add(text)
         return is_repeated
 
+    def _follow_empty_text(self) -> bool:
+        """Returns whether the output with an empty text has become nothing, or one event with the template."""
+        assert self._template is not None
+        written = b"".join(self._written)
+        if written not in (b"", self._template.events([""])):
+            return False
+        self._omits_empty_text = not written
+        self._passed.add("")
+        return True
+
     def _run_from(self, at: int) -> list[str]:
         """The texts of the next outputs that presumably come back unchanged."""
         run: list[str] = []
         # Once the stream has begun, it is too late to replay it again.
         if self._may_join and self.unproven_bytes:
             for text in map(_text_of, self.history.outputs[at : at + MAX_JOINED]):
-                if not text or (_has_marker_character(text) and text not in self._passed):
+                if text is None or (_may_change(text) and text not in self._passed):
                     break
                 run.append(text)
         return run
 
 
-def _text_of(output: ShortOutput | Output) -> str:
-    """Empty unless the output is the first request's, and has nothing but text."""
+def _text_of(output: ShortOutput | Output) -> str | None:
+    """None unless the output is the first request's, and has nothing but text."""
     if isinstance(output, tuple):
         return output[0]
     message = output.messages[0]
     if isinstance(message, bytes) or len(output.messages) > 1 or output.request or output.times is not None:
-        return ""
+        return None
     return message.text
 
 
