@@ -26,7 +26,7 @@ NOT_CARRIED = {
     "the new frontend builds it from the HTTP request": """
         Entry: rid prompt_tokens max_new_tokens weights non_resumable_reason bound_to
         SglangRequest: entry outcome call max_new_tokens priority ignores_eos is_probe has_stop_strings is_streamed
-        SglangRequest: message attribution_line fast_path _blocks _journal_interval
+        SglangRequest: message attribution_line fast_path _blocks _journal_interval needs_exact_group
         RequestOutcome: path headers has_unchecked_grammar is_unsafe submitted rids media body_bytes kept fast_path
         RequestOutcome: carried end_with_client on_dispatch in_fleet is_retried_by_router
         Call: weights constraint names tokenizes requests adapters
@@ -52,7 +52,7 @@ NOT_CARRIED = {
     """,
     "each frontend finds poison requests by its own evidence, and has its own budget of attempts": """
         Entry: strikes ever_started inherited_failovers uncounted_migrations resends
-        SglangRequest: tried_until retry budget
+        SglangRequest: tried_until retry budget refusal_to_move
     """,
     "the client's abort or disconnect ends the record, or else the client is still reading": """
         SglangRequest: abort_requested
